@@ -35,6 +35,7 @@ class SampledBatches:
         ranks = max((getattr(part, name, 1) or 1 for part in _parts(sampler) for name in _RANK_COUNTS), default=1)
         self.is_of_one_rank = ranks > 1  # whether the sampler divides the samples among the ranks itself
         self.samples_per_position = round(ranks * sum(map(len, self._epochs[0])) / max(1, self._length))
+        self.largest = ranks * max(map(len, self._epochs[0]), default=0)  # the most samples of a position
 
     def __len__(self) -> int:
         return self._length

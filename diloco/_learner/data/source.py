@@ -21,6 +21,7 @@ from diloco._learner.data.identity import digests_of
 from diloco._learner.data.journal import Cursor
 from diloco._learner.data.lease_client import LeaseClient
 from diloco._learner.data.origin import origin_of_run
+from diloco._learner.data.sampled import SampledBatches
 from diloco._learner.data.spans import Spans
 from diloco._learner.parts.session import Session
 
@@ -191,9 +192,10 @@ class Source(ABC):
         return session
 
     def batches(self, cutter: Cutter) -> Iterator[Any]:
+        each = self._data.dataset.largest if isinstance(self._data.dataset, SampledBatches) else 1
         for batch in self._rest_of_epoch(cutter):
             self._untrained = True
-            self.samples_given += cutter.step
+            self.samples_given += cutter.step * each
             yield batch
             if self.reads_ahead:
                 self._confirm()

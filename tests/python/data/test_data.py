@@ -15,6 +15,8 @@ from torch.utils.data import IterableDataset
 from toys import small_model
 
 import diloco
+from diloco._base.display.status import unit_of
+from diloco._learner.data.sampled import SampledBatches
 from diloco.data import ShareLoader
 
 
@@ -150,6 +152,17 @@ def test_a_learner_without_a_checkpoint_continues_where_the_syncer_saw_it_last(
                 learner.close(finish=True)
     assert seen == take(make(), 9)
     assert "estimated" not in caplog.text
+
+
+def test_the_samples_of_a_scripts_own_sampler_are_not_called_tokens(syncer) -> None:
+    running, batches = syncer(), torch.arange(97).split(16)
+    loader = ShareLoader(SampledBatches(range(97), [one.tolist() for one in batches], 0), "lease")
+    with diloco.Learner(small_model(), running.endpoint) as learner:
+        loader.resume(learner)
+        for batch in loader:
+            learner.step(len(batch))
+        learner.close(finish=True)
+    assert unit_of(running.status()) == "samples"
 
 
 def test_resume_warns_when_it_estimates_or_cannot_ask(nobody: str, caplog: pytest.LogCaptureFixture) -> None:
