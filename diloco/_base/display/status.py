@@ -28,6 +28,7 @@ _RATE_WINDOW_S = 60.0
 _LEAST_WINDOW_S = 5.0
 _LINE_EVERY_S = 30.0
 _AT_WORK = ("training", "evaluating", "stalled", "outlier", "leaving")
+_PASSING = ("starting", "restarting", "leaving")  # A launcher's other lines tell these of its own learners.
 _CONTROL = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
@@ -189,11 +190,14 @@ class Display:
                 self._live.update(Group(*bar, _picture(first, progress, rows, note), *more), refresh=True)
             return
         states = {row.name: row.state for row in rows if row.state != "evaluating"}
-        lines = [f"{name} {now}" for name, now in states.items() if self._states.get(name) != now]
+        told = {row.name for row in rows if row.restarts is not None and row.state in _PASSING}
+        lines = [f"{name} {now}" for name, now in states.items() if self._states.get(name) != now and name not in told]
         self._states |= states
         state = progress.tokens > 0 and not progress.is_starting, progress.share == 1, state
         if time.monotonic() >= self._line_due_at or state != self._state:
-            lines += [progress.metrics * (progress.metrics != self._metrics), "; ".join(filter(None, [first, note]))]
+            is_news = first != "starting" or note or state == self._state  # A long start still gets its regular lines.
+            lines.append(progress.metrics * (progress.metrics != self._metrics))
+            lines.append("; ".join(filter(None, [first, note])) if is_news else "")
             self._line_due_at, self._state = time.monotonic() + self._line_every_s, state
             self._metrics = progress.metrics
         for line in filter(None, lines):
@@ -215,9 +219,9 @@ def headline(progress: Progress, rows: Sequence[LearnerRow], rate: float = 0.0, 
     if progress.budget:
         parts.append(f"{tokens:,} of {progress.budget:,} {unit} ({share:.1%})")
     elif progress.is_starting or not tokens:
-        parts.append("starting")
+        parts, rate, pace = ["starting"], 0.0, 0.0
     else:
-        done = f" ({share:.1%})" if share else f" ({progress.epochs:.2f} epochs)" if progress.epochs else ""
+        done = f" ({share:.1%})" if share else f" ({progress.epochs:.2f} epochs)" if progress.epochs >= 0.01 else ""
         parts.append(f"{tokens:,} {unit}{done}")
     if progress.loss is not None:
         parts.append(f"loss {progress.loss:.4g}")

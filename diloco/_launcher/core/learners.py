@@ -286,6 +286,6 @@ class Learners:
             # restarted and train again for ever.
             self._repeats[name] += bool(own_fault and process.progress and not context.view.budget)
             if self._repeats[name] > IN_A_ROW and context.options.max_restarts is None:
-                process.give_up(f"{outcome}, and without a budget its script is repeated only {IN_A_ROW} times")
+                process.give_up(f"{outcome} again after {IN_A_ROW} restarts, and only --max-restarts allows more")
             else:
                 process.failed(outcome, patient=trained or not context.full_answer)

@@ -6,7 +6,7 @@ from diloco._base.display import units
 from diloco._base.errors import counted
 from diloco._base.old_python import StrEnum
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import Kill, Say, Start, Terminate
+from diloco._launcher.core.events import Kill, Outcome, Say, Start, Terminate
 
 IN_A_ROW = 3
 HEALTHY_S = 60.0  # A process that has worked this long is no longer failing in a row.
@@ -75,7 +75,8 @@ class Supervised:
         pause_s, log = self._pause_s(), context.options.log(self.name)
         if used <= limit:
             row = " in a row" if most is None else ""
-            context.do(Say(f"{self.name} {outcome}; restart {used} of {limit}{row}; see {log}", "restarted"))
+            advice = ". If it was only waiting, raise --hang-s" if outcome == Outcome.HUNG else ""
+            context.do(Say(f"{self.name} {outcome}; restart {used} of {limit}{row}; see {log}{advice}", "restarted"))
         elif most is None and patient and context.without_merge.elapsed_s < HOPELESS_S:
             text = f"{self.name} {outcome} again. The run has trained, so it is restarted in {units.duration(pause_s)}"
             context.do(Say(text, "keeps-failing", self.name if used == limit + 1 else ""))

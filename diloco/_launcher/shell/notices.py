@@ -1,4 +1,4 @@
-"""What the launcher passes on while a run trains: the site's batch, storage errors and warnings."""
+"""What the launcher passes on while a run trains: the inner scale, storage errors and warnings."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import re
 from collections.abc import Collection, Iterable, Iterator
 
 from diloco._base.display.inner_scale import inner_scale_text
-from diloco._base.display.units import UNIT
 from diloco._base.errors import coded, counted
 from diloco._base.light import light
 from diloco._base.shard_status import Status
@@ -26,22 +25,11 @@ _LASTS_S = 20.0
 
 class Notices:
     def __init__(self) -> None:
-        self._has_stated_batch = self._has_stated_scale = False
+        self._has_stated_scale = False
         self._warned_at: dict[str, float] = {}
         self._kept: dict[str, tuple[str, list[str]]] = {}  # by gist, the first text and all who gave one
         self._held: dict[str, list[str]] = {}  # lines of a learner that is ending
         self._storage_fails, self._storage_said_at = False, -math.inf
-
-    def batch(self, status: Status, names: Collection[str]) -> Iterator[str]:
-        """Reports the site's whole batch once, when the first of its scripts has told its own."""
-        for script in (row["script"] for row in status["learners"] if row["id"] in names and row["state"] != "gone"):
-            size = re.fullmatch(r"([0-9,]+)( samples)?", script.get("batch") or script.get("tokens per step", ""))
-            if size and not self._has_stated_batch and script.get(UNIT) != "steps":
-                self._has_stated_batch, accumulated = True, script.get("batches of a step", "")
-                each = int(size[1].replace(",", "")) * int(accumulated or 1)
-                rest = ", before any gradient accumulation" if size[2] and not accumulated else ""
-                whole = counted(each * len(names), "sample" if size[2] else "token")
-                yield f"One step of all learners at this site takes {whole}, {each:,} in each learner{rest}."
 
     def inner_scale(self, status: Status, own: Collection[str]) -> Iterator[str]:
         """Reports the inner scale once all learners of a joined site train. That site does not see the syncer's log."""

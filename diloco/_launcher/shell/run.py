@@ -254,7 +254,7 @@ class _Shell:
             case events.Open():
                 tasks.start(action, self._open(syncer))
             case events.AnnounceSnapshots():
-                tasks.run(action, lambda: self._display.say(syncer.snapshots.announcement(self._view)))
+                tasks.run(action, lambda: syncer.snapshots.announce(self._view))
             case events.TakeSnapshot():
                 tasks.start(action, syncer.snapshots.take(lambda: self._view, self._metrics_at))
             case events.Rescue():
@@ -300,9 +300,7 @@ class _Shell:
         address, settings = (syncer.shards.address, syncer.settings) if syncer else (options.join, options.settings)
         self._children |= self._islands.children(address, settings)
         self._first_tokens = self._view.tokens
-        lines = syncer.begin(self._view, trains) if syncer else [texts.joining(options, trains)]
-        if trains and options.learners:
-            lines.append(texts.use_of_gpus(options, self._placement))
+        lines = syncer.begin(self._view, trains) if syncer else [texts.joining(options, self._placement, trains)]
         with suppress(OSError):
             Path(options.out, "address").write_text(f"{syncer.shards.public_address if syncer else options.join}\n")
         for line in lines:
@@ -329,7 +327,7 @@ class _Shell:
         trains = self._machine.phase is Phase.TRAINING and not view.spent
         own = self._options.names if self._options.join else ()
         lines = [*(self._interval.lines(status, now, own) if trains else ()), *notices.storage(view, now)]
-        lines += [*notices.batch(status, self._options.names), *notices.inner_scale(status, own)]
+        lines += notices.inner_scale(status, own)
         if trains and not self._has_checked_room and view.size:
             self._has_checked_room = True
             lines += room.shortages(self._options, view, on_cluster=self._placement.on_cluster)
@@ -350,7 +348,8 @@ class _Shell:
         self._waits.follow(self._machine.phase, view, running, is_away=away)
         if (self._trains and before in (Phase.TRAINING, Phase.DRAINING)) or self._machine.learners.running:
             rows = rows_of(self._options, status, self._machine.learners)
-            starts = view.has_weights and not view.paused and {row.state for row in rows} == {"starting"}
+            is_whole = view.has_weights or (view.has_model and not view.silent)  # Stored weights await the learners.
+            starts = is_whole and not view.paused and {row.state for row in rows} == {"starting"}
             expects_rounds = view.connected and trains and not starts
             waiting = "the syncer does not answer" if away else status["waiting"] if expects_rounds else ""
             if waiting and view.awaits_hosts and not away:

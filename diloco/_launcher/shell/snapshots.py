@@ -25,6 +25,7 @@ from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.room import footprint_of
 
 _UNFINISHED = "unfinished-snapshot"
+_NOTABLE_SHARE = 0.1  # of the free disk
 
 
 class Snapshots:
@@ -73,12 +74,15 @@ class Snapshots:
         for draft in self._directory.snapshots.glob(f"{self._target.name}*"):
             shutil.rmtree(draft, ignore_errors=True)
 
-    def announcement(self, view: View) -> str:
+    def announce(self, view: View) -> None:
+        """Says how much room the snapshots will take, unless that is a small part of the disk."""
         options, each = self._options, self._expected(view)
         held, count = sum(map(_size_of, self._rotating())), options.keep_snapshots or snapshots_that_fit(each) - 1
         needed, free = (count + 1) * each, self._free()
         short = needed - held + self._reserve(view) > free
-        return (
+        if not short and needed < _NOTABLE_SHARE * free:
+            return
+        self._say(
             f"A snapshot goes to {self._directory.snapshots} every {units.duration(options.snapshot_every_s)}. With "
             f"Adam each takes about {units.size(each)}, so keeping {count} and writing the next needs "
             f"{units.size(needed)}. The disk has {units.size(free)} free"

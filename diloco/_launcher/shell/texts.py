@@ -27,26 +27,26 @@ def opening(
             "--max-tokens trains it further, and another --out begins a new run."
         )
         return
-    verb = "Continuing the run" if tokens else "Starting a run"
-    ranks = f" of {options.ranks * options.nodes} ranks" if options.ranks * options.nodes > 1 else ""
-    yield (
-        f"{verb} with {counted(options.learners, 'learner')}{ranks}. The syncer is at {shards.public_address}, and the "
-        f"logs are in {options.log('').parent}."
-    )
+    yield f"{'Continuing the run' if tokens else 'Starting a run'} {_with_learners(options, placement)}"
     yield from changes
-    yield _where_it_merges(options, placement.cores)
-    yield _where_to_watch(shards.urls, options.http_public, placement)
-    if options.listen and not placement.in_pod:
-        yield f"`diloco invite {shlex.quote(options.out)} SITE` lets another site join."
+    if options.torch_device or placement.cores.warning:
+        yield _where_it_merges(options, placement.cores)
+    yield _where_to_watch(shards.urls[0], options.http_public, placement)
+    if options.listen or not options.learners or placement.on_cluster:
+        invite = f" `diloco invite {shlex.quote(options.out)} SITE` lets another site join."
+        yield f"The syncer is at {shards.public_address}.{invite if options.listen and not placement.in_pod else ''}"
 
 
-def joining(options: LaunchOptions, trains: bool) -> str:
+def joining(options: LaunchOptions, placement: Placement, trains: bool) -> str:
     if not trains:
         return "The run is over or stopping, so the script is not started."
-    return (
-        f"Joining the run at {options.join} as the site {options.site} with "
-        f"{counted(options.learners, 'learner')}. The logs are in {options.log('').parent}."
-    )
+    return f"Joining the run at {options.join} as the site {options.site} {_with_learners(options, placement)}"
+
+
+def _with_learners(options: LaunchOptions, placement: Placement) -> str:
+    ranks = f" of {options.ranks * options.nodes} ranks" if options.ranks * options.nodes > 1 else ""
+    use = f" {use_of_gpus(options, placement)}" if options.learners else ""
+    return f"with {counted(options.learners, 'learner')}{ranks}.{use} The logs are in {options.log('').parent}."
 
 
 def use_of_gpus(options: LaunchOptions, placement: Placement) -> str:
@@ -55,7 +55,7 @@ def use_of_gpus(options: LaunchOptions, placement: Placement) -> str:
     if placement.seats and (named := placement.seats[0].variables.get("CUDA_VISIBLE_DEVICES")) is not None:
         each = len(named.split(",")) if named else 0
     if not each:
-        use = "The learners train on the CPU." if each == 0 else "Each learner has the GPUs that the cluster gives it."
+        use = "Training is on the CPU." if each == 0 else "Each learner has the GPUs that the cluster gives it."
     else:
         gpus = counted(each * options.nodes, "GPU")
         use = f"Each learner has {gpus} for {counted(options.ranks * options.nodes, 'rank')}."
@@ -73,12 +73,10 @@ def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
     return f"{who} merges {where}. {cores.warning}".strip()
 
 
-def _where_to_watch(urls: list[str], public: bool, placement: Placement) -> str:
-    metrics = ", ".join(f"{url}metrics" for url in urls)
+def _where_to_watch(url: str, public: bool, placement: Placement) -> str:
     if public:
-        return f"Watch it at {urls[0]} in a browser. Prometheus can scrape {metrics}"
-    host = f"the launcher's machine (host name '{socket.gethostname()}')"
+        return f"Watch it at {url} in a browser."
+    host = placement.shard_hosts[0].host if 0 in placement.shard_hosts else socket.gethostname()
     if placement.shard_hosts:
-        host = placement.shard_hosts[0].host if 0 in placement.shard_hosts else host
-        return f"Watch shard 0 at {urls[0]} in a browser on {host}. Other hosts need --http and --http-public."
-    return f"Watch it at {urls[0]} in a browser on {host}. Only there can Prometheus scrape {metrics} (see --http)."
+        return f"Watch shard 0 at {url} in a browser on the host '{host}'. Other hosts need --http and --http-public."
+    return f"Watch it at {url} in a browser on the host '{host}'."

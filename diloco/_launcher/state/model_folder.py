@@ -68,7 +68,7 @@ def write_folder(options: LaunchOptions) -> str:
         text = f"{state}, because no learner has left the model's configuration. Remove it, and use {options.model}"
         raise CommandError(text, 1)
     call = f"safetensors.torch.load_model(model, {json.dumps(str(options.model), ensure_ascii=False)})"
-    return f"Build the model as the script does, and load it with {call}. docs/guides/operate.md has the details."
+    return f"Build the model as the script does, and load it with {call}."
 
 
 def _is_arriving(directory: RunDirectory, template: Path | None) -> bool:

@@ -124,7 +124,9 @@ def test_two_learners_leave_what_the_script_leaves_alone(place, kind, options, w
         make_model().save_pretrained(launched.folder / "tuned")
     status = alone.alone(kind, options, batch := 8 if words else 4)
     launched.launch(kind, options, words, MEET=2)
-    assert f"at this site takes {2 * batch} samples" in launched.end(status)
+    launched.end(status)
+    told = json.loads((launched.out / "state/learners/learner-0.script.json").read_text())
+    assert int(told["batch"].removesuffix(" samples")) * int(told.get("batches of a step", 1)) == batch
     losses, expected = launched.losses(), alone.losses()["alone"]
     record_property("losses", f"{expected:.4f} alone, {losses['learner-0']:.4f} launched")
     assert launched.files() == alone.files()

@@ -150,7 +150,7 @@ def test_a_second_ctrl_c_saves_without_the_learner_that_does_not_leave(program, 
     launcher = program("launch", "--learners", 1, "--stop-s", 600, *SMALL, "train.py", module="diloco", cwd=tmp_path)
     launcher.wait_line("learner-0 stalled", stream="stdout")
     launcher.send_signal(signal.SIGINT)
-    launcher.wait_line("learner-0 leaving", stream="stdout")
+    launcher.wait_line("stopping: the learners deliver", stream="stdout")
     launcher.send_signal(signal.SIGINT)
     assert launcher.wait() == 130, launcher.tail()
     assert "[diloco] Learners that did not finish: learner-0." in launcher.stdout_lines
@@ -314,7 +314,6 @@ def test_a_log_gets_short_lines_and_each_change_of_a_learner_once(monkeypatch, c
         "eval_loss 3",
         "1,000 tokens (1.0%), loss 2.5, 8 learners",
         "31,000 tokens (31.0%), loss 2.5, 1,000 tokens/s, 69.0 s left, 8 learners",
-        "learner-7 restarting",
         "learner-7 training",
         "61,000 tokens (61.0%), loss 2.5, 1,000 tokens/s, 39.0 s left, 8 learners",
     ]

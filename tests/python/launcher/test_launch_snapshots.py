@@ -218,7 +218,12 @@ def test_snapshots_leave_room_for_the_run_and_a_failed_one_leaves_nothing(monkey
     taken, said, disk = options.directory.taken(), [], SimpleNamespace(free=23_000)  # it needs 24,000 and spares 20,000
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     snapshots = Snapshots(options, ["no address"], said.append)
-    assert "too little" in snapshots.announcement(view)
+    snapshots.announce(view)
+    assert "too little" in said.pop()
+    with monkeypatch.context() as roomy:
+        roomy.setattr(disk, "free", 10**9)
+        snapshots.announce(view)
+    assert not said
     with pytest.raises(OSError, match=r"it needs 23\.4 KiB"):
         next(snapshots.take(lambda: view, str))
     assert options.directory.taken() == taken

@@ -124,6 +124,7 @@ def test_a_hung_learner_shows_its_stacks_is_restarted_and_does_not_keep_the_run_
     assert launcher.wait(250) == 0, launcher.tail() + logs(tmp_path / "run")
     said = "\n".join(launcher.stdout_lines)
     assert "learner-0 hung; restart 1 of 3" in said and "learner-0 hung after the budget was spent" in said
+    assert "raise --hang-s" in said
     assert (tmp_path / "run/logs/learner-0.log").read_text().count("in wait_for_data") == 2
     assert (tmp_path / "run/model.safetensors").exists()
 
