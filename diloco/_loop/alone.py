@@ -106,7 +106,7 @@ class Loop:
         return self.position % steps == 0
 
     def pause(self, every: int | None) -> Generator[None]:
-        if self._pauses() and (every is None or self._passed(every) or self.position == self._last):
+        if self._pauses() and (every is None or self._passed(every) or self.position == self._last or self.is_idle):
             with self._for_a_pause(every):
                 try:
                     yield

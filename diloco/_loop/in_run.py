@@ -107,7 +107,8 @@ class LoopInRun(Loop):
 
         def epochs() -> Iterator[int]:
             nonlocal epoch
-            with taken_over(loader, of_epoch, lambda: self.position) as self._taken:
+            # An idle iteration has the loader's first batch, whatever its number.
+            with taken_over(loader, of_epoch, lambda: 0 if self.is_idle else self.position) as self._taken:
                 while epoch < count - 1 and not (stop.is_due and epoch >= 0):
                     if numbers.next is None:
                         self._end()

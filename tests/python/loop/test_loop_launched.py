@@ -261,9 +261,12 @@ for step in optimizer.steps(100):
 def test_a_script_that_fails_after_its_loop_saves_at_the_next_launch_without_training(site):
     run = site("""
 optimizer = wrapped()
-for epoch in optimizer.epochs(2, loader := DataLoader(table(320, 0), 16)):
+for epoch in optimizer.epochs(2, loader := DataLoader(table(310, 0), 16)):
+    seen = 0
     for batch in loader:
         train(batch)
+        seen += len(batch[0])
+    fact(mean=seen / optimizer.epoch_samples)
 torch.save(model.state_dict(), "missing/final.pt")
 """).launch("--learners 2", MEET=2, PACE=0.02)
     run.end(status=1)
@@ -272,6 +275,7 @@ torch.save(model.state_dict(), "missing/final.pt")
     run.launch("--learners 2").end()
     torch.testing.assert_close(dict(torch.load(run.folder / "missing/final.pt")), weights, rtol=0, atol=0)
     assert not list(run.out.glob(".scripts/unfinished"))
+    assert {one["mean"] for one in run.facts("mean")} == {1}
 
 
 @warm

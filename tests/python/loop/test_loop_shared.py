@@ -111,15 +111,18 @@ if os.path.exists("killed") and os.environ["DILOCO_SHARE"] == "0/2":
         pace()
 {loop}
   train()
+  for _ in optimizer.pause(100):
+    fact(evaluated=table_loss(model))
   if step > 20 and os.environ["DILOCO_SHARE"] == "0/2" and not os.path.exists("killed"):
     open("killed", "w").close()
     os.kill(os.getpid(), 9)
   if step >= 60:
     open("left", "w").close()
     break{leaving}
-fact(ended=step)
+fact(ended=step, final=table_loss(model))
 """).launch("--learners 2", MEET=2, PACE=0.02)
     run.end()
+    assert run.facts("evaluated")[-1]["evaluated"] == run.facts("final")[0]["final"]
     assert [(one["who"], 20 < one["ended"] < 100) for one in run.facts("ended")] == [("learner-0 0", True)]
 
 

@@ -75,6 +75,8 @@ for step in optimizer.steps(200):
     elif step > 50 and os.environ["DILOCO_SHARE"] == "1/2":
         open("killed", "w").close()
         os.kill(os.getpid(), 9)
+    if step > 25 and not os.path.exists("killed"):  # The reports of numbers and of batches then both precede a merge.
+        time.sleep(0.15)
     time.sleep(0.5 * (os.path.exists("killed") and not os.path.exists("back")))
     train(batch)
 """).launch("--learners 2", MEET=2, PACE=0.02)

@@ -19,7 +19,7 @@ def differences(script, alone, sites):
         step["batches"] = [[first + number, rows] for number, rows in step["batches"]]
     stops_early = script.traits["early stop"] or "199" in script.traits.get("leaving", "")
     yield from of_samples(script.traits, *(dict_of(steps) for steps in (ours, theirs)), stops_early)
-    yield from of_steps(ours, theirs)
+    yield from of_steps(script.traits, ours, theirs)
     yield from of_metrics(alone, sites, stops_early)
     for site in sites:
         yield from of_files(alone, site, sites[0], stops_early)
@@ -55,8 +55,10 @@ def of_samples(traits, ours, theirs, stops_early):
         yield "two iterations have drawn the same batch"
 
 
-def of_steps(ours, theirs):
+def of_steps(traits, ours, theirs):
     rates, size = {number: step["rate"] for step in theirs for number, _ in step["batches"]}, len(theirs[1]["batches"])
+    if traits["schedule"] == "decay in evaluation":  # That may come before the first step of a script that accumulates.
+        rates[-1] = theirs[0]["given"]
     front, made, highest, inexact, apart = 0, Counter(), Counter(), 0, 0
     for step in ours:
         numbers = [number for number, _ in step["batches"]] or [front]

@@ -65,7 +65,7 @@ def loss_of(model, x, y):
 
 
 def note_step(optimizer, *_):
-    log(batches=batches[:], rate=optimizer.param_groups[0]["lr"])
+    log(batches=batches[:], rate=optimizer.param_groups[0]["lr"], given=optimizer.defaults["lr"])
     batches.clear()
 
 
