@@ -257,8 +257,9 @@ class LoopInRun(Loop):
         return (self.iterations, self._highest + 1) if self._is_in_iteration and not self._is_pausing else None
 
     def _idle_iteration(self, batch: Callable[[], Any]) -> Iterator[Any]:
-        """The code after the loop may need what an iteration sets, so even an early stop leaves the owner one."""
-        if self.iterations and (self._plan.early_stop.is_due or self.position == self._last):
+        """Lets the owner pause with the final weights if another learner has made the last step or stopped the run."""
+        has_stopped = self._plan.early_stop.is_due and self._learner.ranks.of_leader(lambda: self._is_told_to_stop)
+        if self.iterations and (has_stopped or self.position == self._last):
             return
         self._begin_iteration(self._final(), self._final())
         self._is_in_iteration, self._restore_buffers = True, self._learner.keep_final_buffers()

@@ -235,13 +235,16 @@ def test_a_break_in_any_learner_ends_the_run_and_only_the_owner_goes_on(site):
 def loop():
     for step in optimizer.steps(100_000):
         train()
+        for _ in optimizer.pause(1000):
+            torch.save(model.state_dict(), "paused.pt")
         if step > 30 and os.environ["DILOCO_SHARE"] == "1/2":
             return
 optimizer = wrapped()
 loop(), fact(ended=True), torch.save(model.state_dict(), "final.pt")
 """).launch("--learners 2", MEET=2, PACE=0.02)
     assert "stopped the run early" in run.end() and [one["who"] for one in run.facts("ended")] == ["learner-0 0"]
-    torch.testing.assert_close(dict(torch.load(run.folder / "final.pt")), load_file(run.out / "model.safetensors"))
+    for name in ("paused.pt", "final.pt"):
+        torch.testing.assert_close(dict(torch.load(run.folder / name)), load_file(run.out / "model.safetensors"))
 
 
 def test_a_stop_reaches_a_learner_that_waits_for_the_last_step(site, program):
