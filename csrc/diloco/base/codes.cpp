@@ -190,8 +190,8 @@ std::span<const CodeInfo> codes_table() {
       {"no-answer", kOther, "No syncer answers at the address.", "See [No syncer answers](#no-syncer-answers)."},
       {"key-not-admitted", kOther, "The caller has no key that is on the syncer's allow-list.",
        "Give commands the run's directory in place of its address. A site that was revoked needs a new invitation."},
-      {"other-run", kOther, "The syncer at the address has another key than the expected one, or uses none.",
-       "Check the address, and ask the first site for a new invitation."},
+      {"other-run", kOther, "The syncer at the address has another key than the expected one or none, or the handshake was cut off.",
+       "If it lasts, check the address, and ask the first site for a new invitation."},
       {"other-history", kOther, "The syncer's weights do not continue the trained ones that a joined site has.",
        "To go on from this site's weights, [take the run over](../guides/recovery.md#take-the-run-over). To join the restarted run, choose "
        "another `--out`."},

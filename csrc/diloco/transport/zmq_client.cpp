@@ -268,8 +268,9 @@ void Client::explain(Line& line, const std::string& mechanism) const {
     line.why = "the syncer at " + line.remote->endpoint + " wants keys, and none were given here: expected key_file and syncer_key_file "
                "(DILOCO_KEY_FILE, DILOCO_SYNCER_KEY_FILE)";
   } else if (with_keys) {
-    line.why = "wrong server key: the syncer at " + line.remote->endpoint + " has another one than " + keys_->syncer + "; expected its .public "
-               "file as syncer_key_file";
+    // A syncer hangs up on a wrong key without a word, so one handshake cannot tell that from a broken connection.
+    line.why = "the handshake with the syncer at " + line.remote->endpoint + " failed. Either the connection broke, or " + keys_->syncer +
+               " is the wrong server key; if this lasts, give that syncer's .public file as syncer_key_file";
   } else {
     line.why = "keys were given here, and the syncer at " + line.remote->endpoint + " uses none: start it with --key-file and "
                "--allow-list, or leave the keys out if the whole network is trusted";

@@ -229,9 +229,10 @@ def test_a_delivery_without_a_time_limit_ends_when_it_gets_no_further(syncer, ta
     assert "the syncer has made no progress" in caplog.text and "[work-not-delivered]" in caplog.text
 
 
-def test_a_learner_that_evaluates_is_not_called_late():
-    cluster = VirtualCluster(
-        [LearnerSpec("a"), LearnerSpec("b", pauses=((100, 400),))], preset="none", layout={"w": (8, 8), "v": (8, 8)}
-    )
-    cluster.run_until(600)
+@pytest.mark.parametrize("step_s", [1.0, 0.01])
+def test_a_learner_that_evaluates_is_not_called_late(step_s):
+    pauses = ((100 * step_s, 400 * step_s),)
+    learners = [LearnerSpec("a", step_s=step_s), LearnerSpec("b", step_s=step_s, pauses=pauses)]
+    cluster = VirtualCluster(learners, preset="none", layout={"w": (8, 8), "v": (8, 8)})
+    cluster.run_until(600 * step_s)
     assert cluster.merged_fraction("b") > 0.8 and "[learner-late]" not in "".join(cluster.log_lines())

@@ -53,8 +53,10 @@ def test_a_peer_that_is_no_learner_or_has_been_replaced(syncer):
             peer.expect("reject")
 
     running, layout = syncer(heartbeat_timeout_s=100), layout_of(torch.nn.Linear(2, 2))
+    introduce(1, role=2)  # A client asks for the protocol in this way after its connection broke.
     introduce(1, role=1)
     running.wait_line("[refused-role]")
     with RawLearner(running.endpoint, layout) as silent, RawLearner(running.endpoint, layout):
         introduce(silent.incarnation)
     running.wait_line("[refused-superseded]")
+    assert "".join(running.stderr_lines).count("[refused-role]") == 1

@@ -44,7 +44,9 @@ void Admission::on_hello(const FrameEvent& frame) {
   const auto hello = decode_hello(frame.payload, &why);
   if (!hello) return reject(peer, "malformed", "HELLO: " + why);
   if (hello->role != Role::kLearner) {
-    return reject(peer, "role", "only the role 'learner' is spoken; 'operator' and 'monitor' are reserved");
+    const std::string text = "only the role 'learner' is spoken; 'operator' and 'monitor' are reserved";
+    // A client whose request for the status was cut off asks for the protocol in this way, which deserves no warning.
+    return hello->role == Role::kMonitor ? turn_away(peer, "role", text) : reject(peer, "role", text);
   }
   if (header.shard != options().shard || hello->shards != options().shards) {
     return reject(peer, "shard",

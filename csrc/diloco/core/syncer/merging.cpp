@@ -282,11 +282,14 @@ void Merging::close_round(Round& round, const std::string& reason) {
 // Warns of a learner that has been too late for several rounds of a fragment in a row. Only the first such fragment of a learner is named.
 void Merging::count_missed(const Round& round) {
   constexpr unsigned kSayAt = 3;
+  constexpr double kPausedAfterSteps = 5.0;
   for (Session& session : sessions_.live()) {
     if (!round.pulled.contains(session.account->learner)) continue;
     unsigned& missed = session.merging.missed_[round.fragment];
     const bool downloads_the_model = session.link.joining() || session.link.first_weights_left() > 0 || session.catches_up();
-    missed = round.waiting.contains(session.id) && !downloads_the_model && !sessions_.stalled(session) ? missed + 1 : 0;
+    // With short steps, a learner that evaluates misses many rounds before it counts as stalled.
+    const bool has_paused = now() >= session.pace.last_step() + kPausedAfterSteps * session.pace.step_s();
+    missed = round.waiting.contains(session.id) && !downloads_the_model && !has_paused ? missed + 1 : 0;
     if (missed != kSayAt) continue;
     const auto late = std::ranges::count_if(session.merging.missed_, [](const auto& entry) { return entry.second >= kSayAt; });
     if (late > 1) continue;
