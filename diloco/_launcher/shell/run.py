@@ -349,8 +349,9 @@ class _Shell:
         if (self._trains and before in (Phase.TRAINING, Phase.DRAINING)) or self._machine.learners.running:
             rows = rows_of(self._options, status, self._machine.learners)
             is_whole = view.has_weights or (view.has_model and not view.silent)  # Stored weights await the learners.
-            starts = is_whole and not view.paused and {row.state for row in rows} == {"starting"}
-            expects_rounds = view.connected and trains and not starts
+            states = {row.state for row in rows}
+            starts = is_whole and not view.paused and states == {"starting"}
+            expects_rounds = view.connected and trains and not starts and not states <= {"finished", "left"}
             waiting = "the syncer does not answer" if away else status["waiting"] if expects_rounds else ""
             if waiting and view.awaits_hosts and not away:
                 waiting = f"shard {min(view.silent)} is moving, or its host does not answer"
