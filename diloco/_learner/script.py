@@ -28,6 +28,13 @@ class ScriptReporter:
         self.is_due = bool(session.syncer) and session.ranks.rank == 0
         self._first: dict[str, str] = {}
         self._steps = self._first_samples = 0
+        run = of_this_learner() if self.is_due else None
+        self._file = run.learner_states / f"{session.learner_id}.script.json" if run else None
+        self._before: dict[str, str] = {}  # the description of the last start
+        with suppress(OSError, ValueError, TypeError):
+            self._before = dict(json.loads(self._file.read_text())) if self._file else {}
+        if self._before.get(UNIT) in ("steps", "samples"):  # The run's counts need their unit before any further step.
+            session.native.report_script({UNIT: self._before[UNIT]})
 
     def attach(self, optimizer: Optimizer) -> None:
         """Notes the optimizer's first options. After any step its rate is left out, since a schedule may move it."""
@@ -81,19 +88,15 @@ class ScriptReporter:
 
     def _warn_of_changes(self, now: dict[str, str]) -> None:
         now.pop("constants", "")  # They have a message of their own.
-        now.pop(UNIT, "")  # It is only inferred.
-        if not (run := of_this_learner()):
-            return
-        file, before = run.learner_states / f"{self._session.learner_id}.script.json", {}
-        with suppress(OSError, ValueError, TypeError):
-            before = dict(json.loads(file.read_text()))
+        before = self._before | {UNIT: now.get(UNIT, "")}  # The unit is only inferred.
         if changed := [
             f"{name} from {before[name]} to {now[name]}" for name in now if before.get(name, now[name]) != now[name]
         ]:
             self._session.warn("script-changed", f"the script has changed since its last start: {'; '.join(changed)}")
-        with suppress(OSError):
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(json.dumps(now, indent=1) + "\n")
+        if self._file:
+            with suppress(OSError):
+                self._file.parent.mkdir(parents=True, exist_ok=True)
+                self._file.write_text(json.dumps(now, indent=1) + "\n")
 
 
 def _of_groups(optimizer: Optimizer, key: str) -> str:

@@ -322,7 +322,8 @@ def test_a_later_loop_of_another_form_follows_an_early_stop(launch):
 def test_a_stop_after_a_plateau_shorter_than_a_sync_fails(launch):
     """Its plateau has 33 steps, in which one of the two fragments is merged."""
     assert "[stopped-within-sync]" in launch(KEEPS_BEST, 9, sync_every=80, status=1) and Path("final.pt").exists()
-    assert "made no step in this launch" in launch(KEEPS_BEST, 9, sync_every=80)
+    said = launch(KEEPS_BEST, 9, sync_every=80)
+    assert "made no step in this launch" in said and "tokens" not in said
     assert Path("out/log").read_text().split() == list("01234")
 
 

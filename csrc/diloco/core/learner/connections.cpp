@@ -149,6 +149,7 @@ void Connections::on_optimizer(const OptimizerReported& optimizer) {
 
 void Connections::on_script(const ScriptReported& reported) {
   counters().script = reported.script;
+  for (ShardLink& link : links_) link.script_told_in = 0;
   beat_now();
 }
 
