@@ -28,7 +28,7 @@ std::string progress_in(const nlohmann::json& dataset) {
   const auto part_of = [size](std::uint64_t count) { return static_cast<double>(count) / static_cast<double>(size); };
   const bool indexed = dataset.at("kind") == "indexed";
   if (size == kStepNumbers) return count_text(read, "step");
-  if (read > 0 && indexed) return fmt::format("{} of the {}", part_text(part_of(read)), count_text(size, "sample"));
+  if (read > 0 && indexed) return part_text(part_of(read));  // Its size counts batches if the script has a sampler of its own.
   if (read > 0 && dataset.at("kind") == "sequence") return count_text(read, "sample");
   if (read > 0 || !dataset.at("files").empty()) return fmt::format("{} of the {}", part_text(part_of(read)), count_text(size, "file"));
 
@@ -41,7 +41,7 @@ std::string progress_in(const nlohmann::json& dataset) {
   std::pair<double, std::uint64_t> furthest;
   for (const auto& [shares, progress] : by_count) furthest = std::max(furthest, progress);
   const auto [epochs, samples] = furthest;
-  if (indexed) return fmt::format("{} of the {}", part_text(epochs + part_of(samples)), count_text(size, "sample"));
+  if (indexed) return part_text(epochs + part_of(samples));
   return (epochs > 0 ? fmt::format("{:.2f} epochs and ", epochs) : "") + count_text(samples, "sample");
 }
 

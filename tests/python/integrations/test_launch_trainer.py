@@ -380,7 +380,7 @@ def test_more_epochs_continue_from_a_checkpoint_and_a_finished_run_trains_no_fur
     resumes = "from transformers.trainer_utils import get_last_checkpoint as last; t.train(last(t.args.output_dir))"
     for epochs in (1, 2, 2):
         run_text(run, f"t = unchanged_script.make(num_train_epochs={epochs})\n{resumes}", 0)
-        assert f"has read {'100.0%' if epochs == 1 else '2.00 epochs'} of the {SAMPLES} samples" in report_of(run.out)
+        assert f"has read {'100.0%' if epochs == 1 else '2.00 epochs'} of its dataset" in report_of(run.out)
         assert run.seen("learner-0") == dict.fromkeys(range(SAMPLES), epochs)
     assert (run.batches()[60]["lr"], run.batches()[60]["adam_step"]) == (0.005, 60)
 

@@ -86,8 +86,6 @@ def test_the_page_shows_the_data_and_where_learners_differ(syncer, cleanup, tmp_
         return all(text in "".join(browser.texts("#differences")) for text in wanted)
 
     until(shows_all, lambda: str(browser.texts("body")))
-    assert re.fullmatch(
-        r"The run has read [\d.]+% of the 1,?000,?000 samples of its dataset '<img>'.", *browser.texts("#data")
-    )
+    assert re.fullmatch(r"The run has read [\d.]+% of its dataset '<img>'.", *browser.texts("#data"))
     assert "torch" not in browser.texts("#differences")[0] and browser.texts("img, b") == browser.complaints() == []
     (tmp_path / "notes.png").write_bytes(browser.screenshot())

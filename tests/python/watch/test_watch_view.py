@@ -194,8 +194,8 @@ def test_a_loss_is_named_only_if_it_stands_far_from_the_others(status, theirs, n
 @pytest.mark.parametrize(
     ("record", "text"),
     [
-        ({"kind": "indexed", "read": [0, 10, 20, 25]}, "37.5% of the 40 samples"),
-        ({"kind": "indexed", "places": [[2 << 32, 1, 0], [2 << 32 | 1, 1, 10]]}, "1.25 epochs of the 40 samples"),
+        ({"kind": "indexed", "read": [0, 10, 20, 25]}, "37.5%"),
+        ({"kind": "indexed", "places": [[2 << 32, 1, 0], [2 << 32 | 1, 1, 10]]}, "1.25 epochs"),
         ({"kind": "files", "read": [0, 4]}, "10.0% of the 40 files"),
         ({"kind": "files", "places": [[1 << 32, 0, 70]]}, "70 samples"),
         ({"kind": "sequence", "read": [0, 900]}, "900 samples"),
