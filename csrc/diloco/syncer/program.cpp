@@ -194,6 +194,9 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--http-record", arguments.http.record, "Keep the page's history here across restarts, and as report.html [default none]")
       ->type_name("DIR")
       ->needs(http);
+  app.add_option("--http-run-dir", arguments.http.run_directory, "The page lists the snapshots/ of this directory [default: --http-record]")
+      ->type_name("DIR")
+      ->needs(http);
   app.add_option("--merge-threads", syncer.merge_threads, "Threads that validate and merge [default: one for every core]")
       ->type_name("COUNT")
       ->transform(whole_number(parse_count, 1, 256));

@@ -46,17 +46,13 @@ std::vector<Endpoint> other_shards(const std::string& list, std::size_t shard_co
                                 shard_count == 2 ? "address" : "addresses", count_text(shard_count - 1, "other shard"), shards.size()));
 }
 
-// A launch has the record in a hidden folder, apart from the script's files.
-std::filesystem::path run_directory_of(const std::filesystem::path& record) {
-  return record.filename() == ".page" ? record.parent_path() : record;
-}
-
 }  // namespace
 
 DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_count) {
   if (options.address.empty()) return {};
   std::vector<Endpoint> shards = other_shards(options.shards, shard_count);
-  return {std::make_unique<HttpServer>(options.address, options.is_public), std::move(shards), options.record};
+  return {std::make_unique<HttpServer>(options.address, options.is_public), std::move(shards), options.record,
+          options.run_directory.empty() ? options.record : options.run_directory};
 }
 
 Dashboard::Dashboard(DashboardPort port, std::function<std::string()> status, std::function<void(const std::string&)> warn,
@@ -116,7 +112,7 @@ void Dashboard::keep_sampling(Seconds pause, const std::future<void>& stop) {
 }
 
 Seconds Dashboard::sample() {
-  const auto snapshots = port_.record.empty() ? std::vector<SnapshotFolder>() : snapshots_.look(run_directory_of(port_.record));
+  const auto snapshots = port_.run_directory.empty() ? std::vector<SnapshotFolder>() : snapshots_.look(port_.run_directory);
   std::vector<ShardAnswer> answers = fetch_statuses(port_.other_shards);
   const std::string status = status_();
   const Seconds pause = std::max(pause_between_statuses(status.size()), port_.is_relayed ? kRelayEvery : 0.0);

@@ -25,13 +25,15 @@ struct HttpOptions {
   bool is_public = false;   // allow an address off loopback
   std::string shards;       // the HTTP addresses of the other shards, separated by commas
   std::string record = {};  // the directory of record.h; "" = none
+
+  std::string run_directory = {};  // where snapshot_finder.h looks; "" = in `record`
 };
 
 // The port and the checked options. It is made before the syncer, so that a wrong option is refused before anything is stored.
 struct DashboardPort {
   std::unique_ptr<HttpServer> server;  // null without an address
   std::vector<Endpoint> other_shards;
-  std::string record;
+  std::string record, run_directory;
   bool is_relayed = false;  // The status comes from another site, so it is asked for less often, and may fail from the start.
 };
 // Throws ConfigError and TransportError.

@@ -75,7 +75,7 @@ def syncer_command(
     if role.assignment:
         command += ["--moved-to", role.moved_to, "--host-key-file", str(host_key_file(options, role.assignment.site))]
     if index == 0:
-        command += ["--http-record", str(options.directory.page)]
+        command += ["--http-record", str(options.directory.page), "--http-run-dir", str(options.directory.path)]
     if not role.parked and (origin := options.directory.origin()):  # It is read only until the weights are stored.
         command += ["--from-snapshot", str(origin.folder)]
         if not options.keep_momentum:

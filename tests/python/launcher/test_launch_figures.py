@@ -52,6 +52,7 @@ def test_figures_of_all_sites_reach_the_history_and_the_snapshots(program, tmp_p
     assert "The scripts last reported learner-0 " in "".join(first.stdout_lines)
     ((tokens, value),) = figures()["lyon.learner-0 start"]
     assert tokens > 0 and value == 1.5 and figures()["learner-0 end"][0][0] >= tokens
+    assert json.loads((out / "history.json").read_text())["curves"]["snapshots"]
 
     said = run_diloco("launch", "--learners", 1, *words, "--from-snapshot", "typo", "train.py", cwd=tmp_path).stderr
     assert re.search(r"snapshots/\d+-at-\d+-tokens \(learner-0 end 0.5 at [\d,]+ tokens, learner-0 start 1.5", said)
