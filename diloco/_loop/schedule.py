@@ -146,7 +146,7 @@ class LoopSchedule(Schedule):
         self._origin, self._first_epoch = (0, 0), 0  # a batch with the calls before it. See begin_with().
         self._origin_of_run: tuple[int, int] | None = None
         self._given = deque[tuple[float, float]](maxlen=3)  # the batches and the argument of the last calls with one
-        self._followed = 0.0  # the run's batches before the present one
+        self._followed: float | None = None  # the run's batches before the present one
         self._offset, self._is_off = 0.0, False  # It makes up for the calls of irregular steps.
         # the last epoch that was entered, `_epoch_calls` at that time, and the calls that an epoch adds
         self._epoch, self._at_entry, self._per_epoch = 0, 0, 1
@@ -158,10 +158,12 @@ class LoopSchedule(Schedule):
 
     def state_dict(self) -> dict[str, Any]:
         entered = self._epoch, self._at_entry, self._per_epoch
-        return {"calls for each batch": self._per_batch, "epoch": entered, "origin": self._origin_of_run}
+        pace = {"calls for each batch": self._per_batch, "arguments": list(self._given)}
+        return pace | {"epoch": entered, "origin": self._origin_of_run}
 
     def load_state_dict(self, state: dict[str, Any], /) -> None:
         self._per_batch = state["calls for each batch"] or self._per_batch
+        self._given.extend(max(list(self._given), [(at, value) for at, value in state.get("arguments", ())]))
         self._origin_of_run = state.get("origin") or self._origin_of_run
         if (entered := state.get("epoch", (0,)))[0] > self._epoch:
             self._epoch, self._epoch_calls, self._per_epoch = entered
@@ -224,11 +226,12 @@ class LoopSchedule(Schedule):
             self._go_by_batches(own, of_run)
 
     def _continue_arguments(self, of_run: float) -> None:
-        """Makes a call such as `step(epoch + i / len(loader))` for the last batch, which was another learner's."""
+        """Makes a call such as `step(epoch + i / len(loader))` for the last batch, which was another process's."""
         if len(self._given) == 3 and len({batches for batches, _ in self._given}) == 3 and not self.is_idle:
             before, slope = ((b[1] - a[1]) / (b[0] - a[0]) for a, b in pairwise(self._given))
-            if slope > 0 and math.isclose(slope, before) and self._given[-1][0] == self._followed + 1 < of_run:
-                self.moved.step(self._given[-1][1] + slope * (of_run - self._given[-1][0]))
+            is_regular, (batches, argument) = slope > 0 and math.isclose(slope, before), self._given[-1]
+            if self._followed is None or (is_regular and batches == self._followed + 1 < of_run):
+                self.moved.step(max(0, argument + is_regular * slope * (of_run - batches)))
         self._followed = of_run
 
     def _on_call(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:

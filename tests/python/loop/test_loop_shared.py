@@ -86,10 +86,13 @@ for step in optimizer.steps(100):
     fact(step=step, rate=optimizer.param_groups[0]["lr"])
     train()
     scheduler.step((step + 1) / 20)
-""").launch("--learners 2", MEET=2, PACE=0.02)
-    run.end()
-    later = [one for one in run.facts("rate") if one["step"] >= 40]
-    assert later and all(
+""").launch("--learners 2", MEET=2, PACE=0.1)
+    run.wait_for("rate", 30)
+    run.stop(), run.end()
+    stopped_at = min(40, len(run.facts("rate")))
+    run.launch("--learners 2", PACE=0.02).end()
+    later = run.facts("rate")[stopped_at:]
+    assert len({one["pid"] for one in run.facts("rate")}) > 2 and all(
         one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["step"] / 100))) for one in later
     )
 
