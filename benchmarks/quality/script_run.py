@@ -12,7 +12,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.peers.race.inner import outer_optimizer
 from benchmarks.quality.run import DATA_PARALLEL, STEP_JITTER, TORCHFT, Outcome, checked_merges, link, settings_in
-from benchmarks.quality.scripts import SCRIPTS, Loss
+from benchmarks.quality.script import Loss
+from benchmarks.quality.scripts import SCRIPTS
 from benchmarks.quality.traffic import bf16_bytes, less_traffic
 from benchmarks.quality.trainer import Muon
 from diloco.sim import LearnerSpec, VirtualCluster
@@ -70,11 +71,11 @@ class Job:
         self._held_out, rows = data.rows[: script.held_out_rows], data.rows[script.held_out_rows :]
         samples = self.steps * script.batch
         self._rows = rows[torch.cat([torch.randperm(len(rows)) for _ in range(1 + samples // len(rows))])[:samples]]
-        self._taken = 0
+        self._taken, self.has_diverged = 0, False
 
     @property
     def is_done(self) -> bool:
-        return self._taken >= self.steps
+        return self._taken >= self.steps or self.has_diverged
 
     def take(self, batches: int) -> Tensor:
         first, self._taken = self._taken * self.script.batch, self._taken + batches
@@ -82,6 +83,8 @@ class Job:
 
     def share_of_rate(self) -> float:
         progress, warm_up = self._taken / self.steps, self.script.warm_up
+        if self.script.is_plain:
+            return 1.0 if progress < 2 / 3 else 0.1
         if progress < warm_up:
             return (self._taken + 1) / (self.steps * warm_up + 1)
         return max(0.0, 1 - progress) / (1 - warm_up)
@@ -126,10 +129,13 @@ class Loop:
                 optimizer.param_groups[0]["lr"] = self._job.lr * self._job.share_of_rate()
         self._has_begun = True
         self._model(batch := self._job.take(self._ranks)).backward()
-        nn.utils.clip_grad_norm_(self._trained, 1.0, foreach=True)
+        if not self._job.script.is_plain:
+            nn.utils.clip_grad_norm_(self._trained, 1.0, foreach=True)
         for optimizer in self._optimizers:
             optimizer.step()
             optimizer.zero_grad()
+        if self._job.script.is_plain:
+            self._job.has_diverged |= not nn.utils.get_total_norm(self._trained, foreach=True).isfinite()
         return len(batch)
 
 
@@ -194,6 +200,8 @@ def _divided(run: ScriptRun, job: Job) -> Outcome:
     )
     while not job.is_done:
         cluster.run_until(cluster.now + 1)
+    if job.has_diverged:
+        return Outcome(math.inf, less_traffic=1.0)
     cluster.run_until(cluster.now + LAST_SYNC_STEPS + 2 * max(run.model_steps, run.up_steps))
     merges = checked_merges(cluster, run)
     job.load(cluster.global_parameters())

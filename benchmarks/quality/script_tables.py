@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 
 from benchmarks.quality.launched import LaunchedRun
 from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, Outcome
 from benchmarks.quality.script_run import ScriptRun
-from benchmarks.quality.scripts import HELD_OUT, PANEL, SCRIPTS, SHORT, WITH_MUON
+from benchmarks.quality.scripts import HELD_OUT, PANEL, SHORT, WITH_MUON
 from benchmarks.quality.speed_up import LEAST_SHARE, MOST_SHARE, equal_share
+from benchmarks.quality.varied_scripts import VARIED
 
 Table = Iterator[list[str]]  # the header, then the rows
 
@@ -104,6 +105,19 @@ def at_best_rates(results: Results) -> Table:
         yield [named(script), f"{rate:g}", *map(str, speed_ups)]
 
 
+def varied_scripts(results: Results) -> Table:
+    yield ["script", "what it trains", "its best learning rate", "2 learners", "8 learners"]
+    rows = []
+    for name, script in VARIED.items():
+        rate = results.at_best(ScriptRun(DATA_PARALLEL, name), "rate").rate
+        runs = [ScriptRun(AUTO, name, learners, rate=rate) for learners in (2, 8)]
+        rows.append([replace(speed_up_of(results, run), less_traffic=1) for run in runs])
+        pairs = zip(rows[-1], results.losses(*runs), strict=True)
+        cells = ["**diverges**" if loss == math.inf else str(speed_up) for speed_up, loss in pairs]
+        yield [named(name), script.description, f"{rate * script.lr:g}", *cells]
+    yield ["**mean**", "", "", *(f"**{mean_of(column)}**" for column in zip(*rows, strict=True))]
+
+
 def conditions(results: Results) -> Table:
     yield ["condition", "script", "speed-up", "without the condition", "loss", "loss alone"]
     results.of(*(run for runs in CONDITIONS.values() for run in runs))  # They train side by side.
@@ -122,7 +136,7 @@ def islands(results: Results) -> Table:
 
 def scripts(results: Results) -> Table:
     yield ["script", "what it trains", "rate", "batch", "steps", "warm-up", "loss alone", "with half the steps"]
-    for name, script in SCRIPTS.items():
+    for name, script in (PANEL | SHORT | WITH_MUON).items():
         run, rate = ScriptRun(DATA_PARALLEL, name), f"{script.lr:.0e}".replace("e-0", "e-")
         settings = rate, str(script.batch), f"{script.steps:,}", f"{100 * script.warm_up:.0f} %"
         losses = results.losses(run, run.alone(0.5))

@@ -2,47 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-
-import torch
-from torch import Tensor, nn
 
 from benchmarks.quality import script_data as data
 from benchmarks.quality import script_models as models
 from benchmarks.quality import task
-from benchmarks.quality.script_data import Data
+from benchmarks.quality.script import ADAMW, SGD, Script
 from benchmarks.quality.script_models import classification, next_token, pretrained
 from benchmarks.quality.subwords import PRETRAINED, perl_manual, python_manual, quotations
+from benchmarks.quality.varied_scripts import VARIED
 
 PYTHIA, PYTHIA_70M = "EleutherAI/pythia-14m", "EleutherAI/pythia-70m"
 TINY_BERT = "google/bert_uncased_L-2_H-128_A-2"
 MINI_LM, RERANKER = "sentence-transformers/all-MiniLM-L6-v2", "cross-encoder/ms-marco-MiniLM-L6-v2"
-
-Loss = Callable[[nn.Module, Tensor], Tensor]
-Optimizer = Callable[..., torch.optim.Optimizer]  # It takes the parameters and `lr`.
-ADAMW: Optimizer = partial(torch.optim.AdamW, weight_decay=0.01, fused=True)
-ADAM: Optimizer = partial(torch.optim.AdamW, weight_decay=0.0, fused=True)
-SGD: Optimizer = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True)
-
-
-@dataclass(frozen=True)
-class Script:
-    """It clips its gradients, and its rate decays linearly to zero. The defaults are those of the short scripts."""
-
-    description: str
-    data: Callable[[], Data]
-    net: Callable[[Data], nn.Module]
-    loss: Loss
-    lr: float
-    batch: int = 4
-    steps: int = 60
-    held_out_rows: int = 256  # These are the first rows of the data.
-    warm_up: float = 0.0  # as a share of the steps
-    optimizer: Optimizer = ADAM
-    muon: bool = False  # Muon trains the matrices other than the embedding and the head, at the same rate.
-
 
 _PERL = partial(data.passages, PYTHIA, perl_manual)
 _FULL = Script(
@@ -170,4 +143,4 @@ WITH_MUON = {
     "llama-muon": replace(_LLAMA, description="`llama` with Muon beside AdamW", lr=4e-3, muon=True),
     "denoiser-muon": replace(PANEL["denoiser"], description="`denoiser` with Muon beside AdamW", lr=8e-3, muon=True),
 }
-SCRIPTS = PANEL | SHORT | WITH_MUON
+SCRIPTS = PANEL | SHORT | WITH_MUON | VARIED

@@ -32,6 +32,7 @@ TABLES: dict[str, Callable[[Results], script_tables.Table]] = {
         link_tables.against_rivals,
         link_tables.longer_runs,
         script_tables.at_best_rates,
+        script_tables.varied_scripts,
         script_tables.conditions,
         script_tables.islands,
         ablation.ablation,
