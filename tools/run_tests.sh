@@ -21,10 +21,11 @@ rm -f "$build/ctest.xml" "$build/pytest.xml"
 CTEST_PARALLEL_LEVEL=$((2 * $(nproc))) tools/ctest.sh "$build" --output-junit "$PWD/$build/ctest.xml" "${for_ctest[@]}"
 cpp=$?
 # Each worker takes a file at a time, the slowest first. There are two for each core, since many tests wait for
-# timeouts. A test whose threads hang outlives its own limit: then pytest prints the stack of each and ends.
+# timeouts. At the suite's limit, pytest begins no further test, reports those that have run, and fails. A test whose
+# threads hang outlives its own limit: then pytest prints the stack of each and ends.
 case $suite in all | slow) limit_s=6400 ;; *) limit_s=3200 ;; esac
-timeout --signal=ABRT --kill-after=30 $limit_s $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
-  --junitxml "$build/pytest.xml" "${for_pytest[@]}" "$@"
+timeout --signal=ABRT --kill-after=30 $((limit_s + 180)) $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
+  --session-timeout $limit_s --junitxml "$build/pytest.xml" "${for_pytest[@]}" "$@"
 py=$?
 $python tools/test_totals.py "C++=$build/ctest.xml" "Python=$build/pytest.xml" || exit 1
 exit $((cpp != 0 || py != 0))
