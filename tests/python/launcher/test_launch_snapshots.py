@@ -74,7 +74,7 @@ def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, progra
     launcher, _ = start("--snapshot-every-s", 0.2)
     (tmp_path / "hold").unlink()
     launcher.wait_line("Took the snapshot run/snapshots/0003", stream="stdout")
-    assert re.search(r"keeping 2 and writing the next needs [\d.]+ KiB", interrupt(launcher))
+    assert "A snapshot goes to" not in interrupt(launcher)  # They take too little of the disk to mention.
     assert sorted(run.snapshots.iterdir()) == run.taken()
     good, later = run.taken()
     abandoned, model = contents(run.path / "state"), (run.path / "model.safetensors").read_bytes()
