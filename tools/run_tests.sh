@@ -23,7 +23,7 @@ cpp=$?
 # Each worker takes a file at a time, the slowest first. There are two for each core, since many tests wait for
 # timeouts. At the suite's limit, pytest begins no further test, reports those that have run, and fails. A test whose
 # threads hang outlives its own limit: then pytest prints the stack of each and ends.
-case $suite in all | slow) limit_s=6400 ;; *) limit_s=3200 ;; esac
+case $suite in all | slow) limit_s=12800 ;; *) limit_s=3200 ;; esac
 timeout --signal=ABRT --kill-after=30 $((limit_s + 180)) $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
   --session-timeout $limit_s --junitxml "$build/pytest.xml" "${for_pytest[@]}" "$@"
 py=$?

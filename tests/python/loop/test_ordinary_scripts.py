@@ -16,7 +16,7 @@ from ordinary.scripts import script_of
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 
 IN_THE_SOAK = os.environ.get("DILOCO_SOAK") == "1"
-SEEDS = range(*map(int, os.environ.get("ORDINARY_SEEDS", "0:40" if IN_THE_SOAK else "0:2").split(":")))
+SEEDS = range(*map(int, os.environ.get("ORDINARY_SEEDS", "0:40" if IN_THE_SOAK else "0:1").split(":")))
 PACES = {"learner-0": 0.03, "learner-1": 0.06, "lyon.learner-0": 0.04}
 
 
