@@ -1,6 +1,6 @@
 """Runs a torchtitan configuration as a learner. It takes the arguments of `torchtitan.train`:
 
-diloco launch --max-tokens 1e11 --module diloco.integrations.torchtitan --module llama3 --config ...
+diloco launch --max-tokens 1e11 --module diloco.integrations.torchtitan --module RECIPES --config ...
 """
 
 from __future__ import annotations
@@ -16,23 +16,18 @@ from diloco.integrations._frameworks.library import release_of, require_series
 from diloco.integrations._frameworks.torchtitan import TORCHTITAN
 
 require_series(TORCHTITAN)
-# torchtitan's own requirements admit these versions, with which it fails in ways that do not name the cause.
-if release_of("torch") < (2, 14):
+# torchtitan's own requirements name no version of torch.
+if release_of("torch") < (2, 16):
     raise ImportError(
-        f"torchtitan 0.3 needs torch 2.14, got torch {metadata.version('torch')}; run: pip install 'torch==2.14.*', "
+        f"torchtitan 0.5 needs torch 2.16, got torch {metadata.version('torch')}; run: pip install 'torch==2.16.*', "
         "and then install diloco again, because it is compiled against torch"
-    )
-if release_of("tokenizers") >= (1,):
-    raise ImportError(
-        f"torchtitan 0.3 needs tokenizers below 1.0, got tokenizers {metadata.version('tokenizers')}; run: "
-        "pip install 'tokenizers<1'"
     )
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    from torchtitan.config import ConfigManager
+    from torchtitan.config import ConfigLoader
+    from torchtitan.observability.logging import init_logger
     from torchtitan.observability.structured_logger import init_structured_logger
-    from torchtitan.tools.logging import init_logger
 
     from diloco.integrations._titan.configuration import refuse_unsupported, use_own_folders
     from diloco.integrations._titan.trainer import LearnerTrainer
@@ -42,7 +37,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     ours, theirs = parser.parse_known_args(arguments)
     TORCHTITAN.check()
     init_logger()
-    config = ConfigManager().parse_args(theirs)
+    config = ConfigLoader().load(theirs)
     refuse_unsupported(config)
     use_own_folders(config)
     init_structured_logger("training", output_dir=config.dump_folder, enable=config.debug.enable_structured_logging)

@@ -2,10 +2,4 @@
 
 from diloco.integrations._frameworks.library import Library
 
-TORCHTITAN = Library(
-    "torchtitan",
-    "0.3",
-    "0.3.0",
-    {"torchtitan.components.checkpointer:CheckpointManager": "_create_checkpoint_id _find_load_step"},
-    unchecked="_data _datasets _ex_iterable _original_data _owner _probs _stopping_strategy",
-)
+TORCHTITAN = Library("torchtitan", "0.5", "0.5.0", {}, unchecked="_dataset _owner")

@@ -17,11 +17,15 @@ def refuse_unsupported(config: Any) -> None:
     if kind is not Trainer:
         what = f"{kind.__name__}. Choose a configuration of torchtitan's own Trainer"
     elif config.parallelism.pipeline_parallel_degree > 1:
-        what = "pipeline parallelism. Pass --parallelism.pipeline_parallel_degree 1"
-    elif config.checkpoint.create_seed_checkpoint:
-        what = "checkpoint.create_seed_checkpoint, which does not train. Run that with torchtitan.train"
-    elif config.comm.mode != "default":
-        what = f"comm.mode={config.comm.mode}. Pass --comm.mode default"
+        what = "pipeline parallelism. Set parallelism.pipeline_parallel_degree to 1"
+    elif config.create_seed_checkpoint:
+        what = "create_seed_checkpoint, which does not train. Run that with torchtitan.train"
+    elif config.comm.backend != "default":
+        what = f"comm.backend={config.comm.backend}. Pass --comm-backend default"
+    elif config.optim.ema is not None:
+        what = "optim.ema, which would follow only one learner's steps. Set it to None"
+    elif getattr(config.dataloader, "balancer", None) is not None:
+        what = "dataloader.balancer, which expects all readers of the data in one process group. Set it to None"
     else:
         return
     raise ValueError(f"torchtitan cannot be a learner with {what}")
@@ -41,17 +45,19 @@ def use_own_folders(config: Any) -> None:
     def apart(folder: str) -> str:
         return folder if own and Path(folder).is_relative_to(own) else str(filesystem.join(folder, name))
 
-    checkpoint = config.checkpoint
-    common = filesystem.join(config.dump_folder, checkpoint.folder)
+    checkpoint, given = config.checkpointer, config.dump_folder
     is_default = config.dump_folder == Trainer.Config.__dataclass_fields__["dump_folder"].default
     config.dump_folder = own if own and is_default else apart(config.dump_folder)
+    if checkpoint is None:
+        return
+    common = filesystem.join(given, checkpoint.folder)
     if os.path.isabs(checkpoint.folder) or filesystem.is_remote(checkpoint.folder):
         checkpoint.folder = apart(checkpoint.folder)
     now = filesystem.join(config.dump_folder, checkpoint.folder)
-    if checkpoint.enable and not checkpoint.initial_load_path and _has_checkpoint(common) and not _has_checkpoint(now):
+    if not checkpoint.initial_load_path and _has_checkpoint(common) and not _has_checkpoint(now):
         raise ValueError(
             f"torchtitan alone would resume from {common}, and this learner keeps its checkpoints in {now}. To begin "
-            "at one of those, pass it as --checkpoint.initial_load_path. Otherwise choose another --dump_folder"
+            "at one of those, set checkpointer.initial_load_path. Otherwise choose another --output-dir"
         )
 
 

@@ -1,61 +1,79 @@
-"""The trainer's counters and its place in the data, for snapshots and stops."""
+"""The engine's counters and its place in the data, for snapshots and stops."""
 
 from __future__ import annotations
 
-import copy
+import pickle
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import PurePath
 from typing import Any
 
-from torchdata.stateful_dataloader import StatefulDataLoader
-from torchtitan.components.dataloader import ParallelAwareDataloader
-
 from diloco._loop.toolkit import pack
+
+_PICKLED = "#pickled"
+
+
+def place_of(loader: Any) -> Any:
+    """Returns a loader's state without pickles, since it crosses the network and torchtitan would unpickle them."""
+    return _changed(loader.state_dict(), lambda one: {_PICKLED: pickle.loads(one)} if isinstance(one, bytes) else one)
+
+
+def load_place(loader: Any, place: Any) -> None:
+    def pickled(one: Any) -> Any:
+        if isinstance(one, bytes):
+            raise ValueError("expected a place in the data of plain values, got bytes that torchtitan would unpickle")
+        return pickle.dumps(one[_PICKLED]) if isinstance(one, dict) and _PICKLED in one else one
+
+    if place:
+        loader.load_state_dict(_changed(place, pickled))
+
+
+def _changed(tree: Any, change: Callable[[Any], Any]) -> Any:
+    if (changed := change(tree)) is not tree:
+        return changed
+    if isinstance(tree, dict):
+        return {key: _changed(one, change) for key, one in tree.items()}
+    return type(tree)(_changed(one, change) for one in tree) if type(tree) in (list, tuple) else tree
 
 
 class Position:
-    """Keeps the trainer's counters and its position in the data.
+    """Restores nothing if the loader has no state of plain values. The trainer then reads the data up to its place."""
 
-    A snapshot crosses the network, and torchtitan's loader would unpickle its state. So this takes the plain state of
-    the loader's base class. Without one it restores nothing, and the trainer reads the data up to its place.
-    """
-
-    def __init__(self, trainer: Any, dataset: str = "") -> None:
+    def __init__(self, engine: Any, loader: Any, rank: str, dataset: str = "") -> None:
         """Notes the start of the data. Make it before a checkpoint is loaded."""
-        self._trainer, self._loader, self._dataset = trainer, trainer.dataloader, dataset
+        self._engine, self._loader, self._rank, self._dataset = engine, loader, rank, dataset
         self._earlier: dict[str, Any] = {}  # the places in other datasets
-        self._start = copy.deepcopy(self.state_dict().get("data"))
+        self._start = self.state_dict().get("place")
 
     def state_dict(self) -> dict[str, Any]:
-        if type(self._loader).state_dict is ParallelAwareDataloader.state_dict:
-            data = StatefulDataLoader.state_dict(self._loader)
-            with suppress(TypeError):
-                pack(data)
-                state = {"trainer": self._trainer.state_dict(), "data": data, "rank": self._rank()}
-                return state | {"dataset": self._dataset, "earlier": self._earlier}
+        with suppress(TypeError):
+            pack(place := place_of(self._loader))
+            state = {"trainer": self._engine.state_dict(), "place": place, "rank": self._rank}
+            return state | {"dataset": self._dataset, "earlier": self._earlier}
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if "rank" not in state:
+        if "place" not in state:
             raise ValueError("the loader has no state of plain values, so it reads the data again up to its position")
-        if state["rank"] != self._rank():
+        if state["rank"] != self._rank:
             raise ValueError(
-                f"it belongs to data-parallel rank {state['rank']}, and this is rank {self._rank()}, so data may be "
+                f"it belongs to data-parallel rank {state['rank']}, and this is rank {self._rank}, so data may be "
                 "repeated or skipped. Keep --learners and --data-ranks unchanged"
             )
-        then = state.get("dataset", self._dataset)
-        self._earlier = state.get("earlier", {}) | {then: state["data"]}
-        place, is_later = self._earlier.pop(self._dataset, self._start), state["trainer"]["step"] > self._trainer.step
-        if is_later or then != self._dataset:  # A later checkpoint wins, unless it is of other data.
-            StatefulDataLoader.load_state_dict(self._loader, place or {})
+        self._earlier = state["earlier"] | {state["dataset"]: state["place"]}
+        place = self._earlier.pop(self._dataset, self._start)
+        is_later = state["trainer"]["step"] > self._engine.num_completed_steps
+        if is_later or state["dataset"] != self._dataset:  # A later checkpoint wins, unless it is of other data.
+            load_place(self._loader, place)
         if is_later:
-            self._trainer.load_state_dict(state["trainer"])
-
-    def _rank(self) -> str:
-        return f"{self._loader.dp_rank} of {self._loader.dp_world_size}"
+            self._engine.load_state_dict(state["trainer"])
 
 
 def dataset_of(config: Any) -> str:
     """Names the data of a loader's configuration. Their folder may be moved."""
-    sources = getattr(config, "sources", [config])
-    return " and ".join(f"{one.dataset} {PurePath(one.dataset_path or '').name}".strip() for one in sources)
+    if (source := getattr(config, "source", None)) is None:
+        parts = getattr(config, "datasets", [config.dataset] if hasattr(config, "dataset") else [])
+        return " and ".join(map(dataset_of, parts)) or type(config).__qualname__
+    files = getattr(source, "load_dataset_kwargs", {}).get("data_files", "")
+    words = [*getattr(source, "patterns", ()), *(getattr(source, key, "") for key in ("path", "name", "split")), files]
+    return " ".join(PurePath(word).name for word in words if word and isinstance(word, str))

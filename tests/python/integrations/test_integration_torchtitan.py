@@ -36,7 +36,7 @@ class Run:
         (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<s>", "eos_token": "</s>"}))
 
     def arguments(self, config):
-        return ["--module", ON_CPU, "--hf_assets_path", self.folder, "--config", *config.split()]
+        return ["--module", ON_CPU, "--config", ",".join(config.split())]
 
     def launch(self, options, config):
         words = [*PRETRAIN, *options.split(), "--out", self.out, "--module", MODULE, *self.arguments(config)]
@@ -67,11 +67,11 @@ class Run:
         return file
 
     def assert_last_checkpoint_is_global(self, learner, config):
-        last = self.own(learner) / "checkpoint" / f"step-{self.steps(learner)[-1]['step']}"
+        last = self.own(learner) / "checkpoint" / "exports" / f"step-{self.steps(learner)[-1]['step']}"
         return self.assert_global(last, config)
 
     def assert_global(self, last, config):
-        config += f" --checkpoint.enable --checkpoint.initial_load_path {last} --dump_folder {self.folder}"
+        config += f" checkpointer.initial_load_path={last} dump_folder={self.folder}"
         plain = self.fork(*self.arguments(config), code=f"import sys, {ON_CPU}; {ON_CPU}.load(*sys.argv[1:])")
         assert plain.wait() == 0, plain.tail()
         loaded, merged = torch.load(self.folder / "loaded.pt"), load_file(self.out / "model.safetensors")
@@ -81,19 +81,19 @@ class Run:
 
 @pytest.fixture
 def run(program, tmp_path, monkeypatch):
-    if release_of("torch") < (2, 14) or not release_of("torchtitan"):
-        pytest.skip("needs torchtitan on torch 2.14, as in tools/check_torch.sh 2.14.1")
+    if release_of("torch") < (2, 16) or not release_of("torchtitan"):
+        pytest.skip("needs torchtitan on torch 2.16, as in tools/check_torch.sh 2.16.0")
     with relayed_to(forks(ON_CPU)) as variables:
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
         yield Run(program, tmp_path)
 
 
-@pytest.mark.parametrize(("model", "parallel"), [("llama3", ""), ("experts", "--parallelism.expert_parallel_degree 2")])
+@pytest.mark.parametrize(("model", "parallel"), [("llama3", ""), ("experts", "expert_parallel_degree=2")])
 def test_two_sharded_learners_survive_a_kill(run, model, parallel):
     steps, holds = 44, [run.hold(0, 1), run.hold(1, 1), run.hold(0, 13), run.hold(1, 10)]
-    config = f"{model} {parallel} --training.steps 1000 --lr_scheduler.warmup_steps 200 --metrics.enable_tensorboard"
-    run.launch(f"--ranks 2 --max-tokens {steps * 2 * LENGTH}", f"{config} --checkpoint.enable --checkpoint.interval 6")
+    config = f"{model} {parallel} training.steps=1000 optim.lr_scheduler.warmup_steps=200 tensorboard"
+    run.launch(f"--ranks 2 --max-tokens {steps * 2 * LENGTH}", f"{config} checkpointer.interval=6")
     run.until(lambda: run.steps(0) and run.steps(1))
     holds[0].unlink(), holds[1].unlink()
     run.until(lambda: (len(run.steps(0)), len(run.steps(1)), len(run.steps(1, 1))) == (13, 10, 10))
@@ -126,8 +126,8 @@ def test_two_sharded_learners_survive_a_kill(run, model, parallel):
 @pytest.mark.parametrize(("model", "experts"), [("llama3", 1), ("experts", 2)])
 def test_tensor_parallel_ranks_count_their_batch_once(run, model, experts):
     """With FSDP2 and gradient accumulation, and with neither a budget nor checkpoints."""
-    parallel = f"--parallelism.tensor_parallel_degree 2 --parallelism.expert_parallel_degree {experts}"
-    run.launch("--learners 1 --ranks 4", f"{model} {parallel} --training.steps 4 --training.global_batch_size 4")
+    parallel = f"tensor_parallel_degree=2 expert_parallel_degree={experts}"
+    run.launch("--learners 1 --ranks 4", f"{model} {parallel} training.steps=4 training.num_tokens_per_train_step=64")
     run.end()
     steps = run.steps(0)[-1]["step"]
     assert steps in (4, 5), "an island reports its tokens a step late"
@@ -140,7 +140,7 @@ def test_tensor_parallel_ranks_count_their_batch_once(run, model, experts):
 
 def test_validation_sees_the_global_weights_and_a_stop_leaves_them_at_every_site(run):
     """No round is merged before the stop, so until then the global weights are the initial ones."""
-    script = ["--ranks", 2, "--module", MODULE, *run.arguments("llama3 --validator.enable --validator.freq 2")]
+    script = ["--ranks", 2, "--module", MODULE, *run.arguments("llama3 validator.freq=2")]
     first = ["--listen", "127.0.0.1:0", "--setting", "sync_every=10000", "--setting", "num_fragments=1", "--out", "run"]
     start = partial(run.program, "launch", "--learners", 1, module="diloco", cwd=run.folder)
     run.launcher = start(*first, "--max-tokens", "1e9", *script)
@@ -158,8 +158,7 @@ def test_validation_sees_the_global_weights_and_a_stop_leaves_them_at_every_site
 
 
 def test_a_lone_learner_continues_from_its_checkpoint_and_from_a_stop(run):
-    hold, config = run.hold(0, 6), "llama3 --checkpoint.enable --checkpoint.interval 3 --dataloader.num_workers 1"
-    config += " --checkpoint.last_save_model_only --validator.enable --validator.freq 100"
+    hold, config = run.hold(0, 6), "llama3 checkpointer.interval=3 validator.freq=100"
     run.launch(f"--learners 1 --max-tokens {8 * LENGTH}", config)
     run.until(lambda: len(run.steps(0)) == 6)
     run.until(lambda: run.status()["trained"]["learner-0"] == 5 * LENGTH and run.status()["rounds_merged"])
@@ -196,7 +195,7 @@ def test_a_restart_without_checkpoints_reads_only_its_last_sync_again(run):
 @pytest.mark.parametrize("config", ["leased", "mixture"])
 def test_a_run_with_sites_leases_its_data(run, config):
     options = f"--listen 127.0.0.1:0 --learners 1 --ranks 2 --max-tokens {60 * LENGTH}"
-    killed_at(run, 14, options, f"{config} --checkpoint.enable --checkpoint.interval 5")
+    killed_at(run, 14, options, f"{config} checkpointer.interval=5")
     documents = [tuple(row["document"]) for rank in range(2) for row in run.steps(0, rank)]
     merges = [(merge["fragment"], member) for merge in events(run.out, "merge") for member in merge["members"]]
     killed = events(run.out, "join")[0]["incarnation"]
@@ -217,12 +216,14 @@ from diloco.integrations._titan.configuration import refuse_unsupported, use_own
 from diloco.integrations.torchtitan import main
 
 for words, text in [
-    ("--parallelism.pipeline_parallel_degree 2", "with pipeline parallelism"),
-    ("--checkpoint.create_seed_checkpoint", "with checkpoint.create_seed_checkpoint"),
+    (",pipeline_parallel_degree=2", "with pipeline parallelism"),
+    (",create_seed_checkpoint=1,checkpointer.interval=1", "with create_seed_checkpoint"),
+    (",optim.ema=1", "with optim.ema"),
+    (",dataloader.balancer=1", "with dataloader.balancer"),
     ("", "expected DILOCO_LEARNER_ID"),
 ]:
     with pytest.raises(ValueError, match=text):
-        main(f"--module torchtitan_on_cpu --config llama3 {words}".split())
+        main(f"--module torchtitan_on_cpu --config llama3{words}".split())
 config = torchtitan_on_cpu.llama3()
 with mock.patch.object(type(config), "_owner", type("Flux", (), {})), pytest.raises(ValueError, match="with Flux"):
     refuse_unsupported(config)
@@ -232,15 +233,15 @@ for given, expected in [
     (("/run/a/titan", "/big"), ("/run/a/titan", "/big/a")),
     (("/big", "saved"), ("/big/a", "saved")),
 ]:
-    config = torchtitan_on_cpu.llama3()
-    config.checkpoint.enable, config.dump_folder, config.checkpoint.folder = True, *given
+    config = torchtitan_on_cpu.tiny("llama3", "checkpointer.interval=1")
+    config.dump_folder, config.checkpointer.folder = given
     use_own_folders(config)
-    assert (config.dump_folder, config.checkpoint.folder) == expected
+    assert (config.dump_folder, config.checkpointer.folder) == expected
 os.makedirs("outputs/saved/step-0")
-config.dump_folder, config.checkpoint.folder = "./outputs", "saved"
+config.dump_folder, config.checkpointer.folder = "./outputs", "saved"
 with pytest.raises(ValueError, match="would resume from ./outputs/saved"):
     use_own_folders(config)
-config.dump_folder, config.checkpoint.initial_load_path = "./outputs", "outputs/saved/step-0"
+config.dump_folder, config.checkpointer.initial_load_path = "./outputs", "outputs/saved/step-0"
 use_own_folders(config)
 """
 
@@ -251,33 +252,36 @@ def test_refusals_and_folders(run):
 
 
 POSITIONS = """
-import pytest, torchtitan_on_cpu
+import pickle, pytest, torchtitan_on_cpu
 from unittest import mock
-from streams import Remembering
-from torchtitan.components.dataloader import ParallelAwareDataloader
 from diloco.integrations._titan.position import Position
 from diloco._model.state.serialise import as_bytes, pack, unpack
 
-def trainer(step, rank=0):
-    loader = ParallelAwareDataloader(Remembering(9), dp_rank=rank, dp_world_size=2, batch_size=2)
-    return mock.Mock(dataloader=loader, step=step, state_dict=lambda: {"step": step})
+config = torchtitan_on_cpu.llama3()
+sizes = {"max_context_length": 16, "num_tokens_per_microbatch": 16, "dp_rank": 0, "dp_world_size": 2}
 
-first, second = trainer(1), trainer(0)
-next(iter(first.dataloader))
-saved = unpack(as_bytes(pack(Position(first).state_dict())))
-with mock.patch("pickle.loads", side_effect=AssertionError("the position is unpickled")):
-    Position(second).load_state_dict(saved)
-    assert next(iter(second.dataloader)).tolist() == [2, 3]
+def position(step, rank="0 of 2", dataset=""):
+    loader = config.dataloader.build(tokenizer=config.tokenizer.build(tokenizer_path="."), **sizes)
+    engine = mock.Mock(num_completed_steps=step, state_dict=lambda: {"step": step})
+    return Position(engine, loader, rank, dataset), lambda: next(iter(loader)).labels[1]
+
+def continued(state, **options):
+    one, line = position(0, **options)
+    one.load_state_dict(state)
+    return one, line
+
+first, line = position(2)
+assert [line(), line()] == [0, 1]
+saved = unpack(as_bytes(pack(first.state_dict())))
+assert continued(saved)[1]() == 2
+with pytest.raises(ValueError, match="would unpickle"):
+    continued(saved | {"place": {"hf": pickle.dumps(0)}})
 with pytest.raises(ValueError, match="rank 0 of 2, and this is rank 1 of 2"):
-    Position(trainer(0, rank=1)).load_state_dict(saved)
-other = Position(third := trainer(0), "other")
-other.load_state_dict(saved)
-assert next(iter(third.dataloader)).tolist() == [0, 1]
-Position(fourth := trainer(0)).load_state_dict(other.state_dict())
-assert next(iter(fourth.dataloader)).tolist() == [2, 3]
-first.dataloader.dataset.at = object()
+    continued(saved, rank="1 of 2")
+other, line = continued(saved, dataset="other")
+assert line() == 0 and continued(other.state_dict())[1]() == 2
 with pytest.raises(ValueError, match="reads the data again"):
-    Position(second).load_state_dict(Position(first).state_dict())
+    continued({})
 """
 
 
@@ -304,10 +308,10 @@ def test_other_versions_are_refused(library, monkeypatch):
         import_module(f"diloco.integrations.{library}")
 
 
-@pytest.mark.parametrize(("library", "version"), [("torch", "2.13.0+cpu"), ("torch", "2.9.1"), ("tokenizers", "1.0.1")])
-def test_versions_with_which_torchtitan_cannot_train_are_refused(library, version, monkeypatch):
-    versions = {"torchtitan": "0.3.0", "torch": "2.14.1", "tokenizers": "0.23.3", library: version}
+@pytest.mark.parametrize("version", ["2.13.0+cpu", "2.9.1"])
+def test_a_torch_with_which_torchtitan_cannot_train_is_refused(version, monkeypatch):
+    versions = {"torchtitan": "0.5.0", "torch": version}
     monkeypatch.delitem(sys.modules, MODULE, raising=False)
     monkeypatch.setattr(metadata, "version", versions.get)
-    with pytest.raises(ImportError, match=re.escape(f"got {library} {version}; run: pip install '{library}")):
+    with pytest.raises(ImportError, match=re.escape(f"got torch {version}; run: pip install 'torch")):
         import_module(MODULE)

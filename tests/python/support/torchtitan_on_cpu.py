@@ -3,6 +3,9 @@
 import json
 import os
 import time
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial, reduce
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -34,70 +37,95 @@ def all_to_all(outputs, inputs, group):
 torch.distributed.all_to_all = all_to_all
 
 import datasets
-from torchtitan.hf_datasets import DatasetConfig, text_datasets
-from torchtitan.models.common.attention import ScaledDotProductAttention
-from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.data import dataset as data
+from torchtitan.components.data.sources import HuggingFaceStreamingSource
+from torchtitan.components.data.text_datasets import TextProcessor
+from torchtitan.components.validator import Validator
+from torchtitan.config.parallelism import ParallelismConfig
+from torchtitan.models.common.attention import attention
+from torchtitan.observability.metrics import TensorBoardLogger
 from torchtitan.trainer import Trainer
+from torchtitan.training_engine import TrainingEngine
+from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
+from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 from diloco.learner import runtime_of
 
 LENGTH = 16
 
 
-def documents(files, lines=2000):
+def causal_attention(queries, keys, values, *_, scale, enable_gqa=False, **__):
+    """torch's attention over packed documents has no kernel for a CPU."""
+    heads = (one.transpose(0, 1) for one in (queries, keys, values))
+    options = {"is_causal": True, "scale": scale, "enable_gqa": enable_gqa}
+    return torch.nn.functional.scaled_dot_product_attention(*heads, **options).transpose(0, 1)
+
+
+attention.varlen_attn, attention.activate_cuda_flash_attention_impl = causal_attention, lambda: None
+attention.sdpa_kernel = lambda *_, **__: nullcontext()
+
+
+def documents(files, lines):
     """Each fills one sequence, and its first two words say which it is."""
     for file in files:
         for line in range(lines):
             yield {"text": " ".join(map(str, [file, line, *range(LENGTH - 3)]))}
 
 
-for name, loader in {
-    "numbered": lambda _: datasets.IterableDataset.from_generator(documents, gen_kwargs={"files": list(range(8))}),
-    "many": lambda _: datasets.IterableDataset.from_generator(
-        documents, gen_kwargs={"files": list(range(40)), "lines": 9}
-    ),
-    "table": lambda _: datasets.Dataset.from_list(list(documents(range(100, 116), 256))),
-}.items():
-    text_datasets.DATASETS[name] = DatasetConfig(path="", loader=loader, sample_processor=lambda sample: sample["text"])
+FILES = {"numbered": (range(8), 2000), "many": (range(40), 9), "others": (range(100, 116), 256)}
+datasets.load_dataset = lambda path, **_: datasets.IterableDataset.from_generator(
+    documents, gen_kwargs={"files": list(FILES[path][0]), "lines": FILES[path][1]}
+)
 
 
-def tiny(config):
-    model = config.model_spec.model
-    model.layers = model.layers[1:2]
-    # FlexAttention has no backward pass on a CPU.
-    model.layers[0].attention.inner_attention = ScaledDotProductAttention.Config()
-    config.training.disable_cuda_graphs = True
-    config.training.seq_len, config.training.local_batch_size = LENGTH, 1
-    config.dataloader.dataset, config.activation_checkpoint, config.loss.num_chunks = "numbered", None, 1
-    config.validator.dataloader.dataset, config.validator.steps = "many", 1
+def texts(name):
+    source = HuggingFaceStreamingSource.Config(path=name, split="train")
+    return data.SingleDatasetConfig(source=source, processor=TextProcessor.Config())
+
+
+def reading(loader, *names):
+    mixture = data.DatasetMixConfig(datasets=tuple(data.WeightedDataset(dataset=texts(name)) for name in names))
+    return replace(
+        loader, shuffle=False, dataset=replace(loader.dataset, dataset=mixture if names[1:] else texts(*names))
+    )
+
+
+def tiny(model, *changes):
+    """A change is a switch, or sets a field, as in `training.steps=4`."""
+    values = dict(one.split("=") for one in changes if "=" in one)
+    degrees = {key: int(values.pop(key)) for key in list(values) if key.endswith("_degree")}
+    make = deepseek_v3_debugmodel if model == "experts" else llama3_debugmodel
+    config = make(LENGTH, parallelism=ParallelismConfig(**degrees))
+    config.model.layers, config.hf_assets_path = config.model.layers[1:2], os.getcwd()
+    config.training.disable_accelerator_graphs, config.training.num_tokens_per_microbatch_per_dp_rank = True, LENGTH
+    config.activation_remat, config.loss.num_chunks, config.dataloader.max_num_documents = None, 1, None
+    config.model.local_compile = replace(config.model.local_compile, regions=[])
+    names = {"leased": ["many"], "mixture": ["many", "others"]}.get(model, ["numbered"])
+    config.dataloader = reading(config.dataloader, *names)
+    if any(key.startswith("checkpointer") for key in values):
+        config.checkpointer = CheckpointManager.Config()
+    if "validator.freq" in values:
+        config.validator = Validator.Config(steps=1, dataloader=reading(config.dataloader, "many"))
+    if "tensorboard" in changes:
+        config.metrics.loggers = [TensorBoardLogger.Config()]
+    for key, text in values.items():
+        *path, name = key.split(".")
+        setattr(reduce(getattr, path, config), name, int(text) if text.isdecimal() else text)
     return config
 
 
-def llama3():
-    return tiny(llama3_debugmodel())
-
-
-def leased():
-    config = llama3()
-    config.dataloader.dataset = "many"
-    return config
-
-
-def mixture():
-    config, sources = llama3(), [text_datasets.HFDataSource(dataset=name) for name in ("many", "table")]
-    config.dataloader = text_datasets.InterleavedHuggingFaceTextDataLoader.Config(sources=sources)
-    return config
-
-
-def experts():
-    return tiny(deepseek_v3_debugmodel())
+def __getattr__(name):
+    """A --config is the name of a model and the changes to it, with commas between them."""
+    if name.split(",")[0] not in ("llama3", "leased", "mixture", "experts"):
+        raise AttributeError(name)
+    return partial(tiny, *name.split(","))
 
 
 def is_held(trainer):
     """A file holds a learner from its step on, except for the steps that it needs to be a donor."""
     holds = Path(trainer.config.hf_assets_path).glob(f"hold-{os.environ['DILOCO_LEARNER_ID']}-*")
-    held = any(trainer.step >= int(hold.name.rpartition("-")[2]) for hold in holds)
+    held = any(trainer.step + 1 >= int(hold.name.rpartition("-")[2]) for hold in holds)
     session = runtime_of(trainer.optimizers.learner).session
     if held and session.progress.steps > 0:  # a stalled learner is not asked
         rows = {name: row for name, row in session.run_state().learners.items() if row.connected}
@@ -107,34 +135,39 @@ def is_held(trainer):
     return bool(votes)
 
 
-def recorded(self, forward_backward=Trainer.forward_backward_step, **batch):
-    """Notes each step, and waits in it while the test holds it."""
-    for module in self.model_parts[0].modules():
+def recorded(self, batches, train_step=Trainer.train_step):
+    """Notes each step once it has its batches, and waits in it while the test holds it."""
+
+    def forward_backward(**options):
+        (inner,), ((batch,), *_) = self.metrics_processor.optimizers, options["microbatch_groups"]
+        row = {"pid": os.getpid(), "step": self.step + 1, "document": batch.labels[:2].tolist()}
+        row |= {"lr": inner.param_groups[0]["lr"], "progress": self.optimizers.progress}
+        row |= {"adam_step": min((int(state["step"]) for state in inner.state.values()), default=0)}
+        with Path(self.config.dump_folder, f"steps-{torch.distributed.get_rank()}").open("a") as file:
+            print(json.dumps(row), file=file)
+        while is_held(self):
+            time.sleep(0.2)
+        return TrainingEngine.forward_backward(self.engine, **options)
+
+    for module in self.engine.model_parts[0].modules():
         if isinstance(module, FSDPModule):
             module.set_force_sum_reduction_for_comms(True)  # Gloo lacks PREMUL_SUM
-    (inner,) = self.metrics_processor.optimizers
-    row = {"pid": os.getpid(), "step": self.step, "document": batch["labels"][0, :2].tolist()}
-    row |= {"lr": inner.param_groups[0]["lr"], "progress": self.optimizers.progress}
-    row |= {"adam_step": min((int(state["step"]) for state in inner.state.values()), default=0)}
-    with Path(self.config.dump_folder, f"steps-{torch.distributed.get_rank()}").open("a") as file:
-        print(json.dumps(row), file=file)
-    while is_held(self):
-        time.sleep(0.2)
-    return forward_backward(self, **batch)
+    self.engine.forward_backward = forward_backward
+    return train_step(self, batches)
 
 
-Trainer.forward_backward_step = recorded
+Trainer.train_step = recorded
 
 
 def load(*arguments):
     """Plain torchtitan, in one process, loads a checkpoint. It saves its tensors under the names that it trains."""
-    from torchtitan.config import ConfigManager
+    from torchtitan.config import ConfigLoader
 
     os.environ["LOCAL_RANK"] = "0"
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
-    trainer = ConfigManager().parse_args(list(arguments)).build()
-    assert trainer.checkpointer.load()
-    (model,) = trainer.model_parts
+    trainer = ConfigLoader().load(list(arguments)).build()
+    assert trainer.engine.load_checkpoint()
+    (model,) = trainer.engine.model_parts
     tensors = dict([*model.named_parameters(), *model.named_buffers()])
     whole = {name: getattr(one, "full_tensor", one.clone)() for name, one in tensors.items()}
     torch.save(whole, Path(trainer.config.dump_folder, "loaded.pt"))
