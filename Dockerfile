@@ -13,7 +13,7 @@ USER 1000
 ENV PATH=/opt/venv/bin:$PATH PIP_NO_CACHE_DIR=1
 
 # Later versions have not been tested.
-ARG TORCH="torch<2.15"
+ARG TORCH="torch<2.17"
 RUN python3 -m venv /opt/venv && pip install "$TORCH" && pip install 'cuda-toolkit[nvcc,crt,nvvm,cccl]'
 COPY --chown=1000:1000 . /home/diloco/source
 RUN cd /home/diloco/source && CMAKE_ARGS=-DDILOCO_USE_CUDA=ON pip install . && cp -r examples /app/ && rm -rf build

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `tools/check_torch.sh VERSION|oldest|newest [install|test]` tries the last commit with another torch than that of .venv.
 #   install  puts that torch into a new environment in build/, and installs diloco there from a git URL, as a user does.
-#   test     runs the quick tests that depend on torch, and launches islands. On torch 2.14 it also tests torchtitan.
+#   test     runs the quick tests that depend on torch, and launches islands. On torch 2.16 it also tests torchtitan.
 # Without a second argument it does both. The environment takes about 7 GB, and is removed when the tests have passed.
 #   PYTHON          the interpreter (default: python3)
 #   PYTHON_VERSION  another version of Python, such as 3.13. Unless PYTHON or python3.13 has it, micromamba installs it from
@@ -10,7 +10,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
 source tools/same_cmake.sh
-version=${1:?expected a version of torch such as 2.14.1, or oldest, or newest}
+version=${1:?expected a version of torch such as 2.16.0, or oldest, or newest}
 python_version=${PYTHON_VERSION:-}
 work=$root/build/torch-$version
 python=$work/venv/bin/python
@@ -18,7 +18,7 @@ unset DILOCO_BUILD_DIR PYTHONPATH PYTHONDONTWRITEBYTECODE
 
 pip_install() { "$python" -m pip install -qq --disable-pip-version-check --no-compile "$@"; }
 installed() { "$python" -c 'from importlib.metadata import version; print(version("torch"))'; }
-suits_torchtitan() { [[ $(installed) == 2.14.* ]]; }
+suits_torchtitan() { [[ $(installed) == 2.16.* ]]; }
 # Every clone builds in the same place below its root, so that ccache has the objects of earlier clones.
 build_dir() { "$python" -c 'import sys; print(f"build/{sys.implementation.cache_tag}")'; }
 
@@ -45,7 +45,7 @@ install() {
     *) pip_install "torch==$version" ;;
   esac
   local frameworks=()
-  if suits_torchtitan; then frameworks+=(torchtitan==0.3.0 'tokenizers<1'); fi
+  if suits_torchtitan; then frameworks+=(torchtitan==0.5.0); fi
   if [ -n "$python_version" ]; then frameworks+=(accelerate lightning peft transformers); fi
   pip_install "torch==$(installed)" "${frameworks[@]}"
   git clone -q "$root" "$work/clone"

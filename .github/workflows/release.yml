@@ -17,7 +17,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
         python: ["3.10", "3.11", "3.12", "3.13"]
-        torch: ["2.9", "2.10", "2.11", "2.12", "2.13", "2.14"]
+        torch: ["2.9", "2.10", "2.11", "2.12", "2.13", "2.14", "2.15", "2.16"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -5,7 +5,7 @@ from diloco.integrations._frameworks.library import Library
 TORCH = Library(
     "torch",
     "2.9",
-    "2.14.1",
+    "2.16.0",
     {
         "torch": "_foreach_copy_",
         "torch.nn:Module": "_buffers _modules _non_persistent_buffers_set _parameters _state_dict_hooks",

@@ -116,7 +116,7 @@ def test_two_sharded_learners_survive_a_kill(run, model, parallel):
                 assert row["lr"] / 8e-4 == pytest.approx(factor, abs=0.006)
         merged = run.assert_last_checkpoint_is_global(learner, model)
     assert sum(run.steps(learner)[-1]["step"] for learner in range(2)) >= steps
-    assert model == "llama3" or merged["layers.0.moe.expert_bias_E"].any()
+    assert model == "llama3" or merged["layers.0.feed_forward.expert_bias_E"].any()
     board = EventAccumulator(str(next(run.own(0).glob("tb/*")))).Reload()
     losses = [event.value for event in board.Scalars("loss_metrics/global_avg_loss")]
     assert losses[-1] < 0.7 * losses[0]

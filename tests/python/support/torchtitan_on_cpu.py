@@ -36,6 +36,13 @@ def all_to_all(outputs, inputs, group):
 
 torch.distributed.all_to_all = all_to_all
 
+
+@torch.library.impl("aten::mm.dtype", "CPU")
+def product_in(left, right, dtype):
+    """Only GPUs have a matrix product whose result has another dtype."""
+    return left.to(dtype) @ right.to(dtype)
+
+
 import datasets
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data import dataset as data
