@@ -2,27 +2,43 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable
 from contextlib import suppress
+from io import BytesIO
 from pathlib import PurePath
-from typing import Any
+from pickle import Unpickler, UnpicklingError, dumps
+from typing import Any, NoReturn
 
 from diloco._loop.toolkit import pack
 
 _PICKLED = "#pickled"
 
 
+class _PlainValues(Unpickler):
+    """Builds only numbers, texts and containers, so it runs no code."""
+
+    def find_class(self, module: str, name: str, /) -> NoReturn:
+        raise UnpicklingError(f"expected plain values, got {module}.{name}")
+
+
+def _opened(one: Any) -> Any:
+    """Opens a pickle that the loader has made in this process. One with other values gives what cannot be stored."""
+    try:
+        return {_PICKLED: _PlainValues(BytesIO(one)).load()} if isinstance(one, bytes) else one
+    except UnpicklingError:
+        return object()
+
+
 def place_of(loader: Any) -> Any:
     """Returns a loader's state without pickles, since it crosses the network and torchtitan would unpickle them."""
-    return _changed(loader.state_dict(), lambda one: {_PICKLED: pickle.loads(one)} if isinstance(one, bytes) else one)
+    return _changed(loader.state_dict(), _opened)
 
 
 def load_place(loader: Any, place: Any) -> None:
     def pickled(one: Any) -> Any:
         if isinstance(one, bytes):
             raise ValueError("expected a place in the data of plain values, got bytes that torchtitan would unpickle")
-        return pickle.dumps(one[_PICKLED]) if isinstance(one, dict) and _PICKLED in one else one
+        return dumps(one[_PICKLED]) if isinstance(one, dict) and _PICKLED in one else one
 
     if place:
         loader.load_state_dict(_changed(place, pickled))

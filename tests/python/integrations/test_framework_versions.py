@@ -38,7 +38,7 @@ def test_every_private_name_of_a_framework_is_listed():
 
     known = {name for one in LIBRARIES for names in (*one.private.values(), one.unchecked) for name in names.split()}
     known |= {"_asdict", "_builtin_open", "_current_frames", "_fields", "_io", "_replace"}  # of Python
-    known |= {"_around", "_follows_the_run", "_layerwise"}  # texts that name nothing of a framework
+    known |= {"_around", "_follows_the_run", "_layerwise", "_size"}  # texts that name nothing of a framework
     used = set()
     for node in nodes(ROOT / "diloco/integrations"):
         if isinstance(node, ast.FunctionDef):

@@ -2,11 +2,13 @@
 
 import json
 import os
+import pickle
 import re
 import signal
 import sys
 from functools import partial
 from importlib import import_module, metadata
+from unittest import mock
 
 import pytest
 import torch
@@ -20,6 +22,7 @@ from warm_starts import relayed_to
 
 from diloco.integrations._frameworks.library import release_of
 from diloco.integrations._titan.data import data_ranks
+from diloco.integrations._titan.position import Position
 
 MODULE, ON_CPU, LENGTH = "diloco.integrations.torchtitan", "torchtitan_on_cpu", 16
 PRETRAIN = ("--preset", "auto", "--setting", "sync_every=4", "--setting", "num_fragments=2")
@@ -288,6 +291,19 @@ with pytest.raises(ValueError, match="reads the data again"):
 def test_a_stored_position_is_not_unpickled(run):
     checks = run.fork(code=POSITIONS)
     assert checks.wait() == 0, checks.tail()
+
+
+def test_a_pickle_in_the_loaders_own_state_runs_no_code(tmp_path):
+    class Touches:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "ran"),)
+
+    def stored(value):
+        loader = mock.Mock(state_dict=lambda: {"hf": pickle.dumps(value)})
+        return Position(mock.Mock(state_dict=lambda: {"step": 1}), loader, "0 of 1").state_dict()
+
+    assert stored([1, {"a": None}])["place"] == {"hf": {"#pickled": [1, {"a": None}]}}
+    assert stored(Touches()) == {} and not (tmp_path / "ran").exists()
 
 
 def test_sites_may_say_which_data_are_theirs(monkeypatch):
