@@ -21,7 +21,10 @@ SGD: Optimizer = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4, fused
 
 @dataclass(frozen=True)
 class Script:
-    """It clips its gradients, and its rate decays linearly to zero. The defaults are those of the short scripts."""
+    """A training script. The defaults are those of the short scripts.
+
+    Unless it `is_plain`, it clips its gradients, and its learning rate decays linearly to zero.
+    """
 
     description: str
     data: Callable[[], Data]

@@ -163,7 +163,8 @@ class LoopSchedule(Schedule):
 
     def load_state_dict(self, state: dict[str, Any], /) -> None:
         self._per_batch = state["calls for each batch"] or self._per_batch
-        self._given.extend(max(list(self._given), [(at, value) for at, value in state.get("arguments", ())]))
+        stored = [(batches, argument) for batches, argument in state.get("arguments", ())]
+        self._given.extend(max(list(self._given), stored))  # The later calls win, whether a donor's or its own.
         self._origin_of_run = state.get("origin") or self._origin_of_run
         if (entered := state.get("epoch", (0,)))[0] > self._epoch:
             self._epoch, self._epoch_calls, self._per_epoch = entered
