@@ -78,23 +78,35 @@ fact(ended=True)
     assert len(run.facts("began")) == len(run.facts("finished")) and not run.facts("ended")
 
 
-def test_a_scheduler_that_is_given_its_position_has_the_rate_of_each_step(site):
-    run = site("""
+GIVES_ITS_POSITION = """
 optimizer = wrapped()
 scheduler = lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 5)
 for step in optimizer.steps(100):
     fact(step=step, rate=optimizer.param_groups[0]["lr"])
     train()
     scheduler.step((step + 1) / 20)
-""").launch("--learners 2", MEET=2, PACE=0.1)
-    run.wait_for("rate", 30)
+"""
+
+
+def is_on_the_cosine(fact):
+    return fact["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * fact["step"] / 100)))
+
+
+def test_a_scheduler_that_is_given_its_position_has_the_rate_of_each_step(site):
+    run = site(GIVES_ITS_POSITION).launch("--learners 2", MEET=2, PACE=0.02)
+    run.end()
+    later = [one for one in run.facts("rate") if one["step"] >= 40]
+    assert later and all(map(is_on_the_cosine, later))
+
+
+def test_a_scheduler_that_is_given_its_position_continues_after_a_stop(site):
+    """A second learner could leave a number to be made up for, which gets a later learning rate."""
+    run = site(GIVES_ITS_POSITION).launch("--learners 1", PACE=0.1)
+    run.wait_for("rate", 20)
     run.stop(), run.end()
-    stopped_at = min(40, len(run.facts("rate")))
-    run.launch("--learners 2", PACE=0.02).end()
-    later = run.facts("rate")[stopped_at:]
-    assert len({one["pid"] for one in run.facts("rate")}) > 2 and all(
-        one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["step"] / 100))) for one in later
-    )
+    run.launch("--learners 1").end()
+    steps = run.facts("rate")
+    assert len({one["pid"] for one in steps}) == 2 and all(map(is_on_the_cosine, steps))
 
 
 @pytest.mark.parametrize(
