@@ -12,6 +12,7 @@ from diloco._base.patience import PAUSE_S, Patience
 from diloco._base.rank_reports import Event, report
 from diloco._loop.handle import LearnerHandle, Wrapper
 from diloco._loop.plan import Plan
+from diloco._loop.work import await_work
 from diloco._model.dtensor import reshard
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 10.0  # between two requests for the run's state, which may cross a slow link
@@ -19,6 +20,14 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.2, 10.0  # between two requests for the run
 
 def checked_limit(finish_s: float | None) -> float | None:
     return None if finish_s is None else seconds("finish_s", finish_s)
+
+
+def await_earlier_work(plan: Plan, learner: LearnerHandle, epochs: int | None) -> None:
+    """Lets the others make the iterations before a `break`, which came after so many `epochs` or within one."""
+    if plan.work and not plan.budget:
+        plan.early_stop.intend()
+        plan.work.leave(epochs)
+        await_work(plan.work, learner, lambda: learner.ranks.of_leader(learner.has_stopped_early), None, ends=True)
 
 
 def prepare_end(plan: Plan, learner: LearnerHandle, *, early: bool, waits: bool) -> None:

@@ -20,7 +20,7 @@ from diloco._loop.batches import Batches, step_numbers
 from diloco._loop.decrees import Decrees
 from diloco._loop.divided import Divided
 from diloco._loop.evaluation import on_global_weights
-from diloco._loop.finish import finish, prepare_end
+from diloco._loop.finish import await_earlier_work, finish, prepare_end
 from diloco._loop.handle import LearnerHandle, Wrapper
 from diloco._loop.kept import Kept, holders_of, objects_in
 from diloco._loop.leaving import before_next_line, has_left_by_break
@@ -211,7 +211,7 @@ class LoopInRun(Loop):
             self._share_decisions()
             for at, schedule in enumerate(self._schedules):
                 was_paced = schedule.is_paced
-                schedule.follow(self.iterations, front, is_regular=numbers.is_regular)
+                schedule.follow(self.iterations, front, is_regular=numbers.is_regular, lag=front - numbers.next)
                 if schedule.is_paced and not was_paced:  # After a kill, the first steps then have the right rates.
                     learner.save_own([f"schedule {at}"])
             self._present = options_of(self._optimizer) if self.iterations and numbers.next < front else []
@@ -258,8 +258,7 @@ class LoopInRun(Loop):
 
     def _idle_iteration(self, batch: Callable[[], Any]) -> Iterator[Any]:
         """Lets the owner pause with the final weights if another learner has made the last step or stopped the run."""
-        has_stopped = self._plan.early_stop.is_due and self._learner.ranks.of_leader(lambda: self._is_told_to_stop)
-        if self.iterations and (has_stopped or self.position == self._last):
+        if self.iterations and (self._has_stopped_in_pause() or self.position == self._last):
             return
         self._begin_iteration(self._final(), self._final())
         self._is_in_iteration, self._restore_buffers = True, self._learner.keep_final_buffers()
@@ -319,6 +318,9 @@ class LoopInRun(Loop):
             learner.save_own(self._own)
         self._owes_save = False
 
+    def _has_stopped_in_pause(self) -> bool:
+        return self._plan.early_stop.is_due and self._learner.ranks.of_leader(lambda: self._is_told_to_stop)
+
     def _look_for_stop(self) -> None:
         if not self._learner.closed:
             self._plan.early_stop.is_wished = self._is_told_to_stop
@@ -354,6 +356,10 @@ class LoopInRun(Loop):
     def _end(self, *, early: bool = False) -> None:
         """Waits for the final weights. Raises SystemExit if another learner of the site runs the rest of the script."""
         self._leave_if_drained()
+        is_after_epoch, self._is_in_iteration = early and self._length and not self._is_in_iteration, False
+        if not self._learner.closed and (early or self._has_stopped_in_pause()):
+            await_earlier_work(self._plan, self._learner, self._numbers.epoch + 1 if is_after_epoch else None)
+            self._leave_if_drained()
         if not self._learner.closed:
             prepare_end(self._plan, self._learner, early=early or self._plan.early_stop.is_due, waits=leads_run())
             finish(self._optimizer, self._model, None)
@@ -364,7 +370,6 @@ class LoopInRun(Loop):
             raise SystemExit
 
     def _leave(self, *, early: bool) -> None:
-        self._is_in_iteration = False
         self._end(early=early)
         self._share_decisions()
         self.is_idle = False

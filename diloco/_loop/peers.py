@@ -101,13 +101,15 @@ class EarlyStop:
         self.decides = self.decides or self._learner.ranks.of_leader(lambda: is_next_in_line(self._learner))
         return self.decides
 
+    def intend(self) -> None:
+        """Makes sure that a restart of this learner announces the stop, which it is going to delay."""
+        self._record(self._plan + self._learner.learner_id)
+
     def announce(self) -> None:
         self.is_due = True
         if self.is_ours_to_decide():
             self._learner.stop_early()
-            with suppress(OSError), self._file.open("r+") as file:
-                file.write(self._plan)
-                file.truncate()
+            self._record(self._plan)
 
     def look(self) -> None:
         """Updates `is_due` without waiting for the syncer. All ranks call it together."""
@@ -115,7 +117,12 @@ class EarlyStop:
             lambda: self.is_wished or self._learner.has_stopped_early()
         )
 
+    def _record(self, text: str) -> None:
+        with suppress(OSError), self._file.open("r+") as file:
+            file.write(text)
+            file.truncate()
+
     def _is_recorded(self) -> bool:
         with suppress(OSError, ValueError):
-            return without_origin(self._file.read_text()) == self._plan
+            return without_origin(self._file.read_text()) in (self._plan, self._plan + self._learner.learner_id)
         return False

@@ -146,7 +146,8 @@ class LoopSchedule(Schedule):
         self._origin, self._first_epoch = (0, 0), 0  # a batch with the calls before it. See begin_with().
         self._origin_of_run: tuple[int, int] | None = None
         self._given = deque[tuple[float, float]](maxlen=3)  # the batches and the argument of the last calls with one
-        self._followed: float | None = None  # the run's batches before the present one
+        self._has_followed = self._is_newly_given = False
+        self._lag = 0
         self._offset, self._is_off = 0.0, False  # It makes up for the calls of irregular steps.
         # the last epoch that was entered, `_epoch_calls` at that time, and the calls that an epoch adds
         self._epoch, self._at_entry, self._per_epoch = 0, 0, 1
@@ -202,12 +203,14 @@ class LoopSchedule(Schedule):
         finally:
             self._is_free = self._is_released
 
-    def follow(self, own: int, of_run: float, *, is_regular: bool = True) -> None:
+    def follow(self, own: int, of_run: float, *, is_regular: bool = True, lag: int = 0) -> None:
         """Measures how often the script steps, between two batches. It takes those of this learner and of the run.
 
-        It measures only over regular steps, which have the script's usual number of batches.
+        It measures only over regular steps, which have the script's usual number of batches. The coming batch has a
+        `lag` behind the run if it makes up for lost work.
         """
         self._continue_arguments(of_run)
+        self._lag = lag
         ours = of_run - self._origin[0]
         has_stepped, self._counted, self._new_epoch_calls = self.calls > self._counted, self.calls, 0
         if self.is_idle or not (has_stepped or (self._per_batch and not own)):
@@ -231,16 +234,17 @@ class LoopSchedule(Schedule):
         if len(self._given) == 3 and len({batches for batches, _ in self._given}) == 3 and not self.is_idle:
             before, slope = ((b[1] - a[1]) / (b[0] - a[0]) for a, b in pairwise(self._given))
             is_regular, (batches, argument) = slope > 0 and math.isclose(slope, before), self._given[-1]
-            if self._followed is None or (is_regular and batches == self._followed + 1 < of_run):
+            if not self._has_followed or (is_regular and self._is_newly_given and batches < of_run):
                 self.moved.step(max(0, argument + is_regular * slope * (of_run - batches)))
-        self._followed = of_run
+        self._has_followed, self._is_newly_given = True, False
 
     def _on_call(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
         if arguments or options:
             if not (self.is_idle and follows_metric(self.moved)):
                 step(self.moved, *arguments, **options)
             if (batches := self._batches()) and len(arguments) == 1 and isinstance(arguments[0], int | float):
-                self._given.append((batches[1], arguments[0]))
+                self._given.append((batches[1] - self._lag, arguments[0]))
+                self._is_newly_given = True
         elif (batches := self._batches()) or self.calls or self._per_batch:  # Some step on an epoch's last gradients.
             if not self.is_idle:
                 self.calls += 1

@@ -13,6 +13,7 @@ from diloco._learner.data.ordered import OrderedSteps
 from diloco._loop.handle import LearnerHandle
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 2.0  # between two requests, which may cross a slow link
+_RESTART_S = 60.0  # After a `break`, no learner may be left to make up for lost work, unless one is restarted.
 
 
 def await_work(
@@ -25,21 +26,26 @@ def await_work(
     """
     source.leave_unstepped()
     extent, patience, pause_s = source.extent, Patience(PAUSE_S), 0.0
+    for_restart = Patience(_RESTART_S)
     deadline = time.monotonic() + (limit_s or math.inf)
     line = WaitLine("the other learners' last updates", lambda text: learner.warn("long-wait", text))
 
     def ask() -> tuple[int, bool]:
-        assert source.lease
-        source.lease.refresh()
+        lease = source.lease
+        assert lease
+        lease.refresh()
         line.show()
-        progress = source.lease.merged_to, len(source.lease.read)
-        return progress[0], (now := time.monotonic()) < deadline and patience.lasts(now, progress, learner.mean_step_s)
+        progress = lease.merged_to, len(lease.read)
+        limit = for_restart if lease.has_left and lease.read.first_missing() < extent.end else patience
+        return progress[0], (now := time.monotonic()) < deadline and limit.lasts(now, progress, learner.mean_step_s)
 
     while True:
         merged_to, is_patient = learner.ranks.of_leader(ask)
+        if is_stopped():
+            return False
         if source.next_position() is not None:
             return True
-        if merged_to >= (extent.end if ends else extent.until) or is_stopped():
+        if merged_to >= (extent.end if ends else extent.until):
             return False
         if not is_patient:
             learner.warn("finished-late", "other learners' last steps are not merged, so this script ends without them")

@@ -45,10 +45,19 @@ class OrderedSteps(IndexedLease):
             self.lease.put_back()
             self.lease.claim(Spans.below(position) - self.lease.read)
 
+    def leave(self, epochs: int | None) -> None:
+        """Ends the loop of all learners after so many epochs, or else after this learner's last optimizer step."""
+        edges = self._last.edges or (0,)
+        end = edges[0 if self._untrained else -1] if epochs is None else epochs * self._size
+        self.extent.end = self.extent.until = end
+        self._drawn.clear()
+        if self.lease:
+            self.lease.leave()
+
     def leave_unstepped(self) -> None:
         """Counts the batches since the last optimizer step as read, as at the end of a loop that accumulates."""
         if self._untrained and self.lease:
-            self.lease.note_unused(self._last)
+            self.lease.note_unused(self._last.between(0, self.extent.end))
         self._untrained = False
 
     def _new_lease(self, client: LeaseClient, record: DataRecord, cutter: Cutter) -> OrderedLease:

@@ -45,6 +45,7 @@ class OrderedLease(SampleLease):
         self._decree, self._version_of_run = (0, ""), 0  # of what a script has decided for all learners
         self._next = 0  # the position after the last batch that was drawn
         self._batch_s, self._stepped_at = math.inf, -math.inf
+        self.has_left = False
 
     @property
     def merged_to(self) -> int:
@@ -89,6 +90,10 @@ class OrderedLease(SampleLease):
             self._taken, self._stock = self._taken - (self._stock - begun), begun
             self._ask(0)
 
+    def leave(self) -> None:
+        """Takes no further batch, and holds all positions after the end, so that the others make only earlier ones."""
+        self.has_left, self._stock, self._drawn = True, Spans(), Spans([self._extent.end, NO_END])
+
     def announce(self, decree: tuple[int, str]) -> tuple[int, str]:
         """Sends a decree if it is newer than the run's, and returns the one that counts."""
         self._take_reply()
@@ -115,7 +120,7 @@ class OrderedLease(SampleLease):
         return max(_LEAST_STOCK * self._extent.unit, min(_MOST_STOCK, lasting))
 
     def _wanted(self) -> int:
-        if (lacking := self._steps() * self._step - len(self._stock)) <= 0:
+        if self.has_left or (lacking := self._steps() * self._step - len(self._stock)) <= 0:
             return 0
         return lacking + max(0, self._sync_every // _PORTIONS_PER_SYNC - 1) * self._extent.unit * self._step
 
@@ -131,7 +136,7 @@ class OrderedLease(SampleLease):
 
     def _take_reply(self) -> None:
         super()._take_reply()
-        self._stock = self._stock.between(0, self._extent.until)
+        self._stock = self._stock.between(0, 0 if self.has_left else self._extent.until)
 
     def _take_grant(self, reply: _C.LeaseGrant) -> None:
         super()._take_grant(reply)
@@ -140,7 +145,7 @@ class OrderedLease(SampleLease):
             self._decree = reply.decree
 
     def _has_free(self) -> bool:
-        return (self._taken | self.read | self._drawn).first_missing() < self._extent.until
+        return not self.has_left and (self._taken | self.read | self._drawn).first_missing() < self._extent.until
 
     def _end_of_unit(self, position: int) -> int:
         """Returns the position itself if a unit ends there, and otherwise the next one where that is so."""

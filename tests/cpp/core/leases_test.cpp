@@ -128,6 +128,20 @@ TEST_F(SiteLeases, AGrantEndsWithAUnitWithItsEpochOrWhereTheLoopEnds) {
   EXPECT_EQ(grant(kLyon), (SpanEdges{20, 24}));
 }
 
+TEST_F(SiteLeases, TheNumbersOfALearnerThatStaysAwayGoToTheOthers) {
+  begin(false);
+  Lease request = lease_of(1000);
+  request.until = 500;
+  EXPECT_EQ(ask(kOslo, request).granted, (SpanEdges{0, 4}));
+  core.handle(PeerGoneEvent{kOslo, "killed"}, now);
+  EXPECT_EQ(ask(kHome, request).granted, (SpanEdges{4, 8}));
+  now += 29.0;
+  EXPECT_EQ(ask(kHome, request).granted, (SpanEdges{4, 8}));
+  now += 2.0;
+  EXPECT_EQ(ask(kHome, lease_of(1000)).granted, (SpanEdges{4, 8}));  // The long lease of a shuffled loader would stand.
+  EXPECT_EQ(ask(kHome, request).granted, (SpanEdges{0, 4}));
+}
+
 TEST_F(SiteLeases, TheFirstDecreeOfTheHighestVersionCountsAndIsStored) {
   begin(false);
   const auto tell = [&](Incarnation who, const Decree& decree) {

@@ -1,5 +1,6 @@
 """What the learners of a loop have in common: the numbers, the end, and the decisions of the owner."""
 
+import json
 import math
 import os
 import signal
@@ -78,35 +79,59 @@ fact(ended=True)
     assert len(run.facts("began")) == len(run.facts("finished")) and not run.facts("ended")
 
 
-GIVES_ITS_POSITION = """
+def test_a_scheduler_that_is_given_its_position_has_the_rate_of_each_step_after_a_stop_and_lost_work(site):
+    run = site("""
 optimizer = wrapped()
-scheduler = lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 5)
-for step in optimizer.steps(100):
+scheduler = lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 8)
+for step in optimizer.steps(160):
     fact(step=step, rate=optimizer.param_groups[0]["lr"])
     train()
     scheduler.step((step + 1) / 20)
-"""
-
-
-def is_on_the_cosine(fact):
-    return fact["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * fact["step"] / 100)))
-
-
-def test_a_scheduler_that_is_given_its_position_has_the_rate_of_each_step(site):
-    run = site(GIVES_ITS_POSITION).launch("--learners 2", MEET=2, PACE=0.02)
-    run.end()
-    later = [one for one in run.facts("rate") if one["step"] >= 40]
-    assert later and all(map(is_on_the_cosine, later))
-
-
-def test_a_scheduler_that_is_given_its_position_continues_after_a_stop(site):
-    """A second learner could leave a number to be made up for, which gets a later learning rate."""
-    run = site(GIVES_ITS_POSITION).launch("--learners 1", PACE=0.1)
-    run.wait_for("rate", 20)
+    if step > 60 and os.environ["DILOCO_SHARE"] == "1/2" and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+""").launch("--learners 2", MEET=2, PACE=0.1)
+    run.wait_for("rate", 30)
     run.stop(), run.end()
-    run.launch("--learners 1").end()
-    steps = run.facts("rate")
-    assert len({one["pid"] for one in steps}) == 2 and all(map(is_on_the_cosine, steps))
+    stopped_at = len(run.facts("rate"))
+    run.launch("--learners 2", PACE=0.1).end()
+    steps, on_time = run.facts("rate"), []
+    for at, one in enumerate(steps[stopped_at:], stopped_at):  # Work that is made up for has the present rate.
+        began = next(place for place, other in enumerate(steps) if other["pid"] == one["pid"])
+        known = steps[:began] + [other for other in steps[began:at] if other["pid"] == one["pid"]]
+        on_time += [one] * all(other["step"] < one["step"] for other in known)
+    assert len({one["pid"] for one in steps}) == 5 and 80 < len(on_time) < len(steps) - stopped_at
+    for one in on_time:
+        assert one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["step"] / 160))), one
+
+
+@pytest.mark.parametrize(
+    ("loop", "end"),
+    [
+        ("for step in optimizer.steps(500):\n  if step >= 60:\n   break", ""),
+        ("for step in optimizer.steps(500):", "  if step == 59:\n   break"),
+        (
+            "for epoch in optimizer.epochs(9, loader):\n for _ in loader:\n  step = optimizer.position",
+            " if epoch == 1:\n  break",
+        ),
+    ],
+    ids=["before the step", "after the step", "after an epoch"],
+)
+def test_every_iteration_before_a_break_is_merged_although_a_learner_was_killed(site, loop, end):
+    run = site(f"""
+optimizer, loader = wrapped(), DataLoader(table(30 * 16, 0), 16)
+{loop}
+  if step > 40 and os.environ["DILOCO_SHARE"] == "1/2" and not os.path.exists("killed"):
+    open("killed", "w").close()
+    os.kill(os.getpid(), 9)
+  train()
+  fact(step=step)
+{end}
+""").launch("--learners 2", MEET=2, PACE=0.02)
+    assert "finished-late" not in run.end()
+    made = {one["step"] for one in run.facts("step")}
+    assert (run.folder / "killed").exists() and set(range(60)) <= made <= set(range(70))
+    assert json.loads((run.out / "result.json").read_text())["gain"]["tokens"] >= 60 * (16 if "epochs" in loop else 1)
 
 
 @pytest.mark.parametrize(

@@ -404,7 +404,7 @@ LeaseGrant Leases::grant(const Lease& request, const Account& account, Standing 
   }
   LeaseGrant reply;
   reply.overrules = !dataset.read.take(request, standing.is_witness(), is_early(dataset));
-  dataset.holders[account.learner] = {account.incarnation, SampleSpans(request.held)};  // This frees what it held before.
+  dataset.holders[account.learner] = {account.incarnation, SampleSpans(request.held), {}};  // This frees what it held before.
   take_batches(dataset, request, dataset.journal_of(account.incarnation, account.learner, 0, account.invited), reply);
   release_absent(dataset, account.incarnation, request.until);
   reply.decree = settle_decree(dataset.decree, request.decree);
@@ -456,12 +456,16 @@ SampleSpans Leases::held_by_others(const Dataset& dataset, const std::string& le
 }
 
 // A learner that is only cut off goes on reading its lease, so the lease stands until the rest of its epoch has been given out, or
-// all that the asker may take.
+// all that the asker may take. A loop's lease is used up after a few steps, so it stands only for as long as a reconnection takes.
 void Leases::release_absent(Dataset& dataset, Incarnation asker, std::uint64_t until) const {
   const std::uint64_t first_free = taken_for(dataset, asker).end_of(0), open_epoch = first_free / dataset.key.samples;
+  for (auto& [learner, holder] : dataset.holders) {
+    holder.absent_since = sessions_.of_incarnation(holder.incarnation) ? std::nullopt : std::optional(holder.absent_since.value_or(now()));
+  }
   std::erase_if(dataset.holders, [&](const auto& one) {
     const Holder& holder = one.second;
-    if (sessions_.of_incarnation(holder.incarnation)) return false;
+    if (!holder.absent_since) return false;
+    if (until < kLastPosition && now() >= *holder.absent_since + kHoldersAwaitedS) return true;
     SampleSpans stands = holder.held;
     for (const Journal& journal : dataset.journals) {
       if (journal.incarnation != holder.incarnation) continue;

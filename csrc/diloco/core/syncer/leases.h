@@ -43,6 +43,7 @@ class Leases : Component {
   struct Holder {
     Incarnation incarnation = 0;
     SampleSpans held;
+    std::optional<TimePoint> absent_since;
   };
   struct ShareReader {
     Incarnation incarnation = 0;
