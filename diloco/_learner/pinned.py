@@ -37,7 +37,7 @@ class Pinned:
     def __init__(self, session: Session, parameters: list[Parameter], uploader: Uploader) -> None:
         self._session, self._parameters, self._uploader = session, parameters, uploader
         self.is_due = False  # whether before_step() has something to compare
-        self._syncs = 0
+        self._syncs, self._has_just_compared = 0, False
         self._sums: dict[int, Tensor] = {}  # All these keys are indices of parameters.
         self._differences = deque[tuple[list[int], HostCopy]]()
         self._edits: dict[int, _Edits] = {}
@@ -48,6 +48,7 @@ class Pinned:
         """All ranks call it together."""
         if adopted:
             self._note_step()
+        self._has_just_compared = False
         self._syncs += completed_sync
         steps = self._session.progress.steps
         if steps.bit_count() == 1 or steps % (_AGREE_EVERY if self._is_active else _AGREE_RARELY) == 0:
@@ -59,6 +60,7 @@ class Pinned:
             edits.before_step(_values(self._parameters[at]))
         if sums := [_sum(self._parameters[at]) != before for at, before in self._sums.items()]:
             self._differences.append((list(self._sums), HostCopy(sums)))
+            self._has_just_compared = True
         self._sums = {}
 
     def skip_comparison(self) -> None:
@@ -73,7 +75,8 @@ class Pinned:
                 tensor.copy_(torch.where(values.isnan(), tensor, values))
 
     def _note_step(self) -> None:
-        while self._differences and self._differences[0][1].arrived:
+        # A copy that was queued during this step cannot have arrived yet.
+        while len(self._differences) > self._has_just_compared and self._differences[0][1].arrived:
             indices, differs = self._differences.popleft()
             for at in (at for at, one in zip(indices, differs.get(), strict=True) if one and at not in self._edits):
                 self._edits[at] = _Edits(_values(self._parameters[at]))
