@@ -211,7 +211,7 @@ class LoopInRun(Loop):
             self._share_decisions()
             for at, schedule in enumerate(self._schedules):
                 was_paced = schedule.is_paced
-                schedule.follow(self.iterations, front, is_regular=numbers.is_regular, lag=front - numbers.next)
+                schedule.follow(self.iterations, front, is_regular=numbers.is_regular, is_late=numbers.next < front)
                 if schedule.is_paced and not was_paced:  # After a kill, the first steps then have the right rates.
                     learner.save_own([f"schedule {at}"])
             self._present = options_of(self._optimizer) if self.iterations and numbers.next < front else []
@@ -254,7 +254,8 @@ class LoopInRun(Loop):
         return (self.iterations, self._highest + 1) if self._is_in_iteration and not self.is_idle else None
 
     def _counts_of_averages(self) -> tuple[int, int] | None:
-        return (self.iterations, self._highest + 1) if self._is_in_iteration and not self._is_pausing else None
+        own = self.iterations + self.is_idle * (self._numbers.per_step - 1)  # An idle iteration stands for a step.
+        return (own, self._highest + 1) if self._is_in_iteration and not self._is_pausing else None
 
     def _idle_iteration(self, batch: Callable[[], Any]) -> Iterator[Any]:
         """Lets the owner pause with the final weights if another learner has made the last step or stopped the run."""
@@ -361,6 +362,7 @@ class LoopInRun(Loop):
             await_earlier_work(self._plan, self._learner, self._numbers.epoch + 1 if is_after_epoch else None)
             self._leave_if_drained()
         if not self._learner.closed:
+            self._numbers.note_end(self._learner)
             prepare_end(self._plan, self._learner, early=early or self._plan.early_stop.is_due, waits=leads_run())
             finish(self._optimizer, self._model, None)
         self.is_idle = self._has_ended = True

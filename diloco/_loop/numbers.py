@@ -22,7 +22,7 @@ class Numbers(FrameworkState):
 
     Attributes:
         next: The number of the coming iteration, or None if this learner makes no more.
-        first: How many iterations the run had made when this process began.
+        first: How many iterations the run had made when this process began, or when it ended its training.
         served: The highest number whose pauses are not due any more.
         epoch: The lowest epoch whose pause is due.
         is_regular: Whether the last optimizer step had as many iterations as the script's steps are known to have.
@@ -59,6 +59,17 @@ class Numbers(FrameworkState):
     def origin(self) -> int:
         """The `start` with which the run has begun."""
         return self._number_at(origin_of(self._plan.loader).samples)
+
+    @property
+    def per_step(self) -> int:
+        """The iterations of an optimizer step, or 1 until they are known."""
+        return self._extent.unit if self._is_known else 1
+
+    def note_end(self, learner: LearnerHandle) -> None:
+        """Moves `first` to where the run stands as this learner stops training. All ranks call it together."""
+        if not self._plan.budget:
+            read = learner.ranks.of_leader(lambda: self._work.lease and self._work.lease.read.first_missing())
+            self.first = max(self.first, self._number_at(read or 0))
 
     def epoch_of(self, number: int) -> int:
         return number // self._length

@@ -146,8 +146,7 @@ class LoopSchedule(Schedule):
         self._origin, self._first_epoch = (0, 0), 0  # a batch with the calls before it. See begin_with().
         self._origin_of_run: tuple[int, int] | None = None
         self._given = deque[tuple[float, float]](maxlen=3)  # the batches and the argument of the last calls with one
-        self._has_followed = self._is_newly_given = False
-        self._lag = 0
+        self._has_followed = self._is_newly_given = self._is_late = False
         self._offset, self._is_off = 0.0, False  # It makes up for the calls of irregular steps.
         # the last epoch that was entered, `_epoch_calls` at that time, and the calls that an epoch adds
         self._epoch, self._at_entry, self._per_epoch = 0, 0, 1
@@ -203,14 +202,14 @@ class LoopSchedule(Schedule):
         finally:
             self._is_free = self._is_released
 
-    def follow(self, own: int, of_run: float, *, is_regular: bool = True, lag: int = 0) -> None:
+    def follow(self, own: int, of_run: float, *, is_regular: bool = True, is_late: bool = False) -> None:
         """Measures how often the script steps, between two batches. It takes those of this learner and of the run.
 
-        It measures only over regular steps, which have the script's usual number of batches. The coming batch has a
-        `lag` behind the run if it makes up for lost work.
+        It measures only over regular steps, which have the script's usual number of batches. If the coming batch
+        `is_late`, because it makes up for lost work, the script's calls do not move the scheduler during it.
         """
         self._continue_arguments(of_run)
-        self._lag = lag
+        self._is_late = is_late
         ours = of_run - self._origin[0]
         has_stepped, self._counted, self._new_epoch_calls = self.calls > self._counted, self.calls, 0
         if self.is_idle or not (has_stepped or (self._per_batch and not own)):
@@ -239,13 +238,17 @@ class LoopSchedule(Schedule):
         self._has_followed, self._is_newly_given = True, False
 
     def _on_call(self, step: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
-        if arguments or options:
+        batches = self._batches()
+        if batches and self._is_late:
+            self.calls += not (arguments or options)
+            self._is_newly_given = bool(arguments)
+        elif arguments or options:
             if not (self.is_idle and follows_metric(self.moved)):
                 step(self.moved, *arguments, **options)
-            if (batches := self._batches()) and len(arguments) == 1 and isinstance(arguments[0], int | float):
-                self._given.append((batches[1] - self._lag, arguments[0]))
+            if batches and len(arguments) == 1 and isinstance(arguments[0], int | float):
+                self._given.append((batches[1], arguments[0]))
                 self._is_newly_given = True
-        elif (batches := self._batches()) or self.calls or self._per_batch:  # Some step on an epoch's last gradients.
+        elif batches or self.calls or self._per_batch:  # Some step on an epoch's last gradients.
             if not self.is_idle:
                 self.calls += 1
                 self._go_by_batches(*(batches or self._last))

@@ -11,6 +11,8 @@ import torch
 from launched import status_of, syncer_pids
 from safetensors.torch import load_file
 
+from diloco._loop.schedule import FirstValues, LoopSchedule
+
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]
 
 
@@ -105,6 +107,20 @@ for step in optimizer.steps(160):
         assert one["rate"] == pytest.approx(1e-3 * (1 + math.cos(math.pi * one["step"] / 160))), one
 
 
+def test_a_decay_that_falls_into_late_work_is_not_lost():
+    """The loop keeps the present learning rate throughout such an iteration, and StepLR continues from that."""
+    optimizer = torch.optim.SGD([torch.zeros(1)], 1.0)
+    scheduler, batches = torch.optim.lr_scheduler.StepLR(optimizer, 10, 0.1), (2, 20)
+    schedule = LoopSchedule(scheduler, FirstValues(optimizer), 0, lambda: batches)
+    schedule.load_state_dict({"calls for each batch": 0.5})
+    schedule.follow(0, 19, is_late=True)
+    scheduler.step()
+    optimizer.param_groups[0]["lr"] = 1.0
+    schedule.follow(2, 22)
+    schedule.release()
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.1)
+
+
 @pytest.mark.parametrize(
     ("loop", "end"),
     [
@@ -143,7 +159,7 @@ optimizer, loader = wrapped(), DataLoader(table(30 * 16, 0), 16)
     ids=["steps", "epochs"],
 )
 def test_an_owner_that_returns_after_an_early_stop_still_has_one_iteration(site, loop):
-    leaving = "\n if step >= 60:\n  break" * ("epochs" in loop)
+    leaving = "\n if step == 60:\n  break" * ("epochs" in loop)
     run = site(f"""
 optimizer, loader = wrapped(), DataLoader(table(500 * 16, 0), 16)
 if os.path.exists("killed") and os.environ["DILOCO_SHARE"] == "0/2":
@@ -156,7 +172,7 @@ if os.path.exists("killed") and os.environ["DILOCO_SHARE"] == "0/2":
   if step > 20 and os.environ["DILOCO_SHARE"] == "0/2" and not os.path.exists("killed"):
     open("killed", "w").close()
     os.kill(os.getpid(), 9)
-  if step >= 60:
+  if step == 60:
     open("left", "w").close()
     break{leaving}
 fact(ended=step, final=table_loss(model))
@@ -239,7 +255,7 @@ torch.nn.utils.vector_to_parameters(torch.zeros(9999), model.parameters())
 optimizer = wrapped(1e-9)
 if os.environ["DILOCO_LEARNER_ID"] == "learner-0":
     while not os.path.exists("far"):
-        time.sleep(0.05)
+        pace()
 for step in optimizer.steps(400, keep=[average]):
     train()
     average.update_parameters(model)
@@ -248,6 +264,35 @@ fact(left=next(average.parameters()).mean().item())
 """).launch("--learners 2", PACE=0.03)
     run.end()
     assert math.log(run.facts("left")[0]["left"], 0.99) == pytest.approx(400, abs=3)
+
+
+def test_the_average_of_an_owner_that_returns_after_a_break_catches_up_in_a_loop_that_accumulates(site):
+    run = site("""
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+torch.nn.utils.vector_to_parameters(torch.ones(9999), model.parameters())
+average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.99))
+average.update_parameters(model)
+torch.nn.utils.vector_to_parameters(torch.zeros(9999), model.parameters())
+optimizer, is_owner = wrapped(1e-9), os.environ["DILOCO_LEARNER_ID"] == "learner-0"
+while is_owner and os.path.exists("killed") and not os.path.exists("left"):
+    pace()
+for step in optimizer.steps(900, keep=[average]):
+    if step % 4 == 3:
+        train()
+        average.update_parameters(model)
+    for _ in optimizer.pause(100):
+        pass
+    if is_owner and step > 120 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+    if step == 399:
+        open("left", "w").close()
+        break
+fact(left=next(average.parameters()).mean().item(), step=step)
+""").launch("--learners 2", MEET=2, PACE=0.03)
+    run.end()
+    assert run.facts("left")[0]["step"] in (399, 403)  # The owner may be given a step before it hears of the stop.
+    assert math.log(run.facts("left")[0]["left"], 0.99) == pytest.approx(100, abs=5)
 
 
 def test_an_epoch_has_the_batches_the_index_and_the_means_of_the_script_alone(site):
