@@ -12,6 +12,14 @@ namespace diloco {
 namespace {
 
 constexpr std::int64_t kLongestKernel = 15;
+constexpr std::int64_t kLongestPatch = 64;  // A patch embedding or a depthwise convolution has a kernel that is long on both sides.
+
+bool is_stack(std::span<const std::int64_t> shape, IsoVersion version) {
+  if (shape.size() < 3) return false;
+  if (shape.size() == 3) return shape[2] > kLongestKernel || version < IsoVersion::kMasked;
+  const auto [shorter, longer] = std::ranges::minmax(shape.last(2));
+  return shorter > kLongestKernel && longer > kLongestPatch && version >= IsoVersion::kDeepStacks;
+}
 
 bool matches(const TensorSpec& tensor, const std::regex& pattern) {
   if (std::regex_search(tensor.name, pattern)) return true;
@@ -57,9 +65,10 @@ MatrixStack MatrixStack::of(std::span<const std::int64_t> shape, IsoVersion vers
     const auto some = shape.subspan(from, to - from);
     return static_cast<std::size_t>(std::accumulate(some.begin(), some.end(), std::int64_t{1}, std::multiplies<>()));
   };
-  if (shape.size() < 2) return {1, 1, size(0, shape.size())};
-  if (shape.size() == 3 && (shape[2] > kLongestKernel || version < IsoVersion::kMasked)) return {size(0, 1), size(1, 2), size(2, 3)};
-  return {1, size(0, 1), size(1, shape.size())};
+  const std::size_t end = shape.size();
+  if (end < 2) return {1, 1, size(0, end)};
+  if (is_stack(shape, version)) return {size(0, end - 2), size(end - 2, end - 1), size(end - 1, end)};
+  return {1, size(0, 1), size(1, end)};
 }
 
 bool is_floored_table(const TensorSpec& tensor, const Settings& settings) {

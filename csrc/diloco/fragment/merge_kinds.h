@@ -15,14 +15,15 @@ namespace diloco {
 // The isotropic merge on a CPU, as the event log numbers it. A change of any result needs a new version, and replay keeps the old ones.
 // From kMasked on, elements that no learner moved stay where they are, and a Conv1d weight is one matrix.
 // From kLimitedRows on, no row of a table is lengthened by more than the gain.
-enum class IsoVersion { kNewtonSchulz = 1, kRational = 2, kMasked = 3, kLimitedRows = 4, kCurrent = kLimitedRows };
+// From kDeepStacks on, a tensor with more than three dimensions may be a stack.
+enum class IsoVersion { kNewtonSchulz = 1, kRational = 2, kMasked = 3, kLimitedRows = 4, kDeepStacks = 5, kCurrent = kDeepStacks };
 
 // A tensor as `count` row-major matrices, one after the other.
 struct MatrixStack {
   std::size_t count = 1, rows = 1, columns = 1;
 
-  // Three dimensions are a stack, such as experts, unless the last is as short as a kernel. Of a convolution, the first dimension is the
-  // rows. A vector is one row.
+  // Three or more dimensions are a stack of the last two, such as experts, unless they end in what could be a convolution's kernel. Of a
+  // convolution, the first dimension is the rows. A vector is one row.
   static MatrixStack of(std::span<const std::int64_t> shape, IsoVersion version = IsoVersion::kCurrent);
   std::size_t numel() const { return count * rows * columns; }
 };

@@ -89,6 +89,11 @@ TEST(Iso, ShapesBecomeMatrices) {
   EXPECT_EQ(sizes({8, 5, 16}), (Sizes{8, 5, 16}));
   EXPECT_EQ(sizes({8, 5, 7}), (Sizes{1, 8, 35}));
   EXPECT_EQ(sizes({8, 5, 3, 3}), (Sizes{1, 8, 45}));
+  EXPECT_EQ(sizes({8, 3, 32, 32}), (Sizes{1, 8, 3072}));     // a patch embedding
+  EXPECT_EQ(sizes({8, 3, 2, 16, 16}), (Sizes{1, 8, 1536}));  // the same for videos
+  EXPECT_EQ(sizes({8, 2, 1, 128}), (Sizes{1, 8, 256}));      // a convolution along one axis
+  EXPECT_EQ(sizes({8, 2, 32, 128}), (Sizes{16, 32, 128}));   // experts whose two projections are fused
+  EXPECT_EQ(sizes({4, 8, 2, 128, 32}), (Sizes{64, 128, 32}));
 }
 
 TEST(Iso, ARoundFlattensHiddenMatricesAndAveragesTheRest) {

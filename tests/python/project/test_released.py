@@ -113,14 +113,14 @@ def test_released_invitations_name_the_syncer_of_their_run_or_of_the_run_that_wa
     assert (second.site, second.earlier) == ("paris", read_public(RELEASED / "site-copy-1/keys/syncer.public"))
 
 
-@pytest.mark.parametrize("version", [2, 3, 4])
+@pytest.mark.parametrize("version", ["2", "3", "4", "4-experts", "5"])
 def test_isotropic_merges_replay_and_a_later_version_is_refused(version):
     sample = RELEASED / f"iso-{version}"
     done = run_diloco("replay", sample / "iso.jsonl", "--capture", sample / "iso")
     assert done.returncode == 0, done.stdout + done.stderr
     start = json.loads((sample / "iso.jsonl").read_text().splitlines()[0])
-    with pytest.raises(ValueError, match="expected an iso_version from 1 to 4, got 5"):
-        _C.Replay("", 1).take(json.dumps(start | {"iso_version": 5}), False)
+    with pytest.raises(ValueError, match="expected an iso_version from 1 to 5, got 6"):
+        _C.Replay("", 1).take(json.dumps(start | {"iso_version": 6}), False)
 
 
 @pytest.mark.parametrize("sample", ["fitted", "iso-floor", "extrapolated", "lookahead"])
