@@ -312,7 +312,7 @@ std::span<const CodeInfo> codes_table() {
        "Correct the error that the launcher shows, and repeat the command."},
       {"failed-after-training", kOther, "The script failed or was killed after its training, so its later work may be missing.",
        "The model is saved. [How a run ends](launcher.md#how-a-run-ends) says how to run the end of the script again."},
-      {"idle-after-training", kOther, "The script has finished training and is idle, and the launcher waits for it.",
+      {"script-idle", kOther, "The script is idle in a pause, in an evaluation or after its training, and the launcher waits for it.",
        "Wait if the script is uploading, and press Ctrl-C if it hangs."},
       {"finished-earlier", kOther, "A learner is not started, because it finished in the launch that this one continues.",
        "To let the learner train again, remove `run1/endings` and launch again."},

@@ -14,6 +14,9 @@ class HangJudge:
     """Decides whether a learner hangs.
 
     The constructor's `view` must be from before the learner started. All times are seconds since that start.
+
+    Attributes:
+        idle_s: How long the script has been idle where it makes no steps: on the global weights or after its training.
     """
 
     def __init__(self, name: str, hang_s: float, stop_s: float, view: View) -> None:
@@ -21,6 +24,7 @@ class HangJudge:
         self._earlier = {member.incarnation for member in view.members.values()}
         self._step, self.step_s = 0, 0.0
         self._stepped_at = self._busy_at = self._first_step_at = 0.0
+        self._evaluating_s = self._active_at = self.idle_s = 0.0
         self._spent_at: float | None = None
         self._saw_the_end = False
         self.trained_s = 0.0  # from its first step to its last
@@ -32,12 +36,22 @@ class HangJudge:
     def verdict(self, view: View | None, now: float, *, busy: bool, finished: bool) -> str:
         """Returns why the learner counts as hung, or "". `view` is None while the syncer is away.
 
-        A script that has `finished` training is not judged by its steps, because its remaining code may take any time.
+        A script that has `finished` training, or that uses the global weights as in a pause(), is not judged by its
+        steps, because such code may take any time. It may also wait for an upload or for another program.
         """
         if busy:
             self._busy_at = now
+        evaluated_s = self._evaluating_s
         excused = self._follow(view, now) if view and not view.silent else not self.spent
-        if excused or finished or not self._hang_s:
+        if busy or (excused and not finished) or not self._hang_s:
+            self._active_at, self.idle_s = now, 0.0
+        if finished or self._evaluating_s > evaluated_s:
+            self._stepped_at, self._busy_at, self.idle_s = now, now, now - self._active_at
+            self._spent_at = now if self.spent else None  # Only its next step can show it the end.
+            where = "after its training" if finished else "in a pause or an evaluation"
+            is_over = self.idle_s > BUSY_FACTOR * self._hang_s
+            return f"it has been idle for {units.duration(self.idle_s)} {where}" if is_over else ""
+        if excused or not self._hang_s:
             self._stepped_at = self._busy_at = now
             return ""
         idle_s, silent_s = now - self._busy_at, now - self._stepped_at
@@ -60,6 +74,7 @@ class HangJudge:
         member = view.members.get(self._name)
         if member is None or member.incarnation in self._earlier:
             return False
+        self._evaluating_s = max(self._evaluating_s, member.evaluating_s)
         if self._step == 0:
             self._first_step_at = now
         elif member.step > self._step:

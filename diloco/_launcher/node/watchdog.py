@@ -68,7 +68,7 @@ class Watchdog:
 
     def _watch(self, client: SyncerClient) -> None:
         activity, now = Activity(time.monotonic()), 0.0
-        contact, idle_s, ask_at = Contact(), 0.0, 0.0
+        contact, ask_at = Contact(), 0.0
         while not self._ended.wait(self._poll_s):
             if now >= ask_at:  # In a large run, a learner at a joined site asks less often than it looks.
                 answer = client.view(_REUSE_S)
@@ -92,14 +92,13 @@ class Watchdog:
             self._follow_progress(busy or waits)
             busy = busy or waits or not self._leads
             current = None if isinstance(answer, Silence) else self.view
+            idle_s = self.judge.idle_s
             if why := self.judge.verdict(current, now, busy=busy, finished=finished or waits):
                 return self._end_learner(why)
-            idle_s = idle_s + self._poll_s if finished and not busy else 0.0
-            if idle_s > (limit_s := BUSY_FACTOR * self._hang_s or math.inf):
-                return self._end_learner(f"it has been idle for {units.duration(limit_s)} after its training")
-            if idle_s - self._poll_s < (self._hang_s or math.inf) <= idle_s:
-                text = "the script is idle after its training, and is ended when that has lasted %s"
-                log_warning("idle-after-training", text, units.duration(limit_s))
+            if idle_s <= self._hang_s < self.judge.idle_s:
+                where = "after its training" if finished else "in a pause or an evaluation"
+                text = "the script is idle %s, and is ended when that has lasted %s"
+                log_warning("script-idle", text, where, units.duration(BUSY_FACTOR * self._hang_s))
 
     def _follow_progress(self, is_active: bool) -> None:
         ranks = self._listener.ranks

@@ -60,7 +60,7 @@ def codes(home):
 @pytest.mark.parametrize("budget", [0, 20])
 def test_a_script_may_wait_after_its_training(budget, launch, tmp_path):
     launcher = launch(WAITS, "--hang-s", 4, "--max-tokens", budget)
-    launcher.wait_line("[idle-after-training]", stream="stdout", timeout_s=100)
+    launcher.wait_line("[script-idle]", stream="stdout", timeout_s=100)
     until(lambda: not budget or (tmp_path / "run/model.safetensors").exists(), launcher.tail)
     (tmp_path / "go").touch()
     assert launcher.wait() == 0 and (tmp_path / "graded").exists() and steps_in_model(tmp_path) == 20

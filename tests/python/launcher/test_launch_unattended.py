@@ -96,6 +96,44 @@ def test_a_pause_is_a_hang_only_if_nothing_explains_it() -> None:
         assert hangs_at(lockstep=True, **held) is None
 
 
+def pause_hangs_at(until: int, *, busy: bool = False, budget: int = 0) -> int | None:
+    """The learner pauses from second 10 `until` another, and makes no step afterwards. Heartbeats take 3 s."""
+    judge = HangJudge("a", 100, 5, View())
+    for now in range(3000):
+        paused_s = max(0, min(now, until) - 10) // 3 * 3
+        member = LearnerState("1", min(now, 10), True, False, True, step_s=1, evaluating_s=paused_s)
+        if judge.verdict(View({"a": member}, tokens=now, budget=budget), now, busy=busy, finished=False):
+            return now
+    return None
+
+
+def test_a_script_may_wait_and_compute_on_the_global_weights_but_not_hang_there_or_afterwards() -> None:
+    assert pause_hangs_at(1000) == 1101 and pause_hangs_at(1000, budget=50) == 1010
+    assert pause_hangs_at(3000) == 1213 and pause_hangs_at(3000, busy=True) is None
+
+
+PAUSES = """
+import subprocess, time, torch, diloco
+model = torch.nn.Linear(2, 2)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model)
+for step in optimizer.steps(20):
+    time.sleep(0.02)
+    optimizer.step()
+    for _ in optimizer.pause(only_if=step == 10):
+        subprocess.run(["sleep", "8"])
+        open("uploaded", "w").close()
+"""
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_a_pause_that_waits_for_another_program_is_named_and_not_restarted(program, tmp_path) -> None:
+    (tmp_path / "train.py").write_text(PAUSES)
+    words = ["--learners", 1, "--max-restarts", 0, "--hang-s", 4, "train.py"]
+    launcher = program("launch", *words, module="diloco", cwd=tmp_path)
+    assert launcher.wait(100) == 0 and (tmp_path / "uploaded").exists(), launcher.tail()
+    assert "idle in a pause" in "".join(launcher.stdout_lines)
+
+
 HANGS = """
 import os, time, torch, diloco
 def wait_for_data():
