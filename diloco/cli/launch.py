@@ -197,7 +197,8 @@ def launch(
             metavar="S",
             help="Restart a learner that makes no step and is idle for this long. One that is starting, computing or "
             "using a disk gets 12 times as long. In a pause() and after its training, it may compute for any time and "
-            "be idle for 12 times as long. If the budget was spent without it, --stop-s is the limit. 0 turns this off.",
+            "be idle for 12 times as long. If the budget was spent without it, --stop-s is the limit. 0 turns this "
+            "off.",
         ),
     ] = 900.0,
     save_s: Annotated[

@@ -74,9 +74,11 @@ class Supervised:
         used, limit = (self._in_a_row, IN_A_ROW) if most is None else (self._failures, most)
         pause_s, log = self._pause_s(), context.options.log(self.name)
         if used <= limit:
-            row = " in a row" if most is None else ""
+            has_no_limit = most is None and patient
+            count = f"{used}" if has_no_limit else f"{used} of {limit}"
+            row = " in a row" if most is None and (used > 1 or not patient) else ""
             advice = ". If it was only waiting, raise --hang-s" if outcome == Outcome.HUNG else ""
-            context.do(Say(f"{self.name} {outcome}; restart {used} of {limit}{row}; see {log}{advice}", "restarted"))
+            context.do(Say(f"{self.name} {outcome}; restart {count}{row}; see {log}{advice}", "restarted"))
         elif most is None and patient and context.without_merge.elapsed_s < HOPELESS_S:
             text = f"{self.name} {outcome} again. The run has trained, so it is restarted in {units.duration(pause_s)}"
             context.do(Say(text, "keeps-failing", self.name if used == limit + 1 else ""))

@@ -73,7 +73,7 @@ class Simulated(NamedTuple):
         schedule = "" if self.is_on_schedule else f" instead of every {asked}"
         expect = f"a sync every {steps} steps ({duration(self.outcome.sync_s)}){schedule}"
         if self.bound == "learner":
-            return f"{expect}, on schedule."
+            return f"{expect}."
         if self.bound == "merge":
             more = "--shards, each with a GPU," if merges_on_gpu else "--merge-threads on free cores, or a GPU,"
             merge_s = max(site.merging for site in self.outcome.sites) * self.outcome.sync_s

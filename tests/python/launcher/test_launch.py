@@ -54,8 +54,8 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
 
     os.kill(killed["pid"], signal.SIGKILL)
     os.kill(syncer_pids(out)[0], signal.SIGKILL)
-    first.wait_line("learner-0 died; restart 1 of 3", stream="stdout")
-    first.wait_line("was killed by signal 9 (Killed); restart 1 of 3", stream="stdout")
+    first.wait_line("learner-0 died; restart 1;", stream="stdout")
+    first.wait_line("was killed by signal 9 (Killed); restart 1;", stream="stdout")
     again = training(out, "learner-0", life=2)
     assert [shard["error"] for shard in status_of(out)["shards"]] == ["", ""]
     (url,) = re.findall(r"Watch it at (http://127.0.0.1:\d+/) ", "\n".join(first.stdout_lines))

@@ -59,7 +59,7 @@ def test_a_learner_that_has_trained_has_its_restarts_again(program, nobody, tmp_
         until(lambda life=life: said("learner-0 training") >= life, launcher.tail)
         os.kill(pid, signal.SIGKILL)
     until(lambda: said("learner-0 died") == 2, launcher.tail)
-    assert said("restart 1 of 3 in a row") == 2
+    assert said("restart 1;") == 2
 
 
 @pytest.mark.usefixtures("warm_starts")
@@ -161,7 +161,7 @@ def test_a_hung_learner_shows_its_stacks_is_restarted_and_does_not_keep_the_run_
     launcher = program("launch", *words, "train.py", module="diloco", cwd=tmp_path)
     assert launcher.wait(250) == 0, launcher.tail() + logs(tmp_path / "run")
     said = "\n".join(launcher.stdout_lines)
-    assert "learner-0 hung; restart 1 of 3" in said and "learner-0 hung after the budget was spent" in said
+    assert "learner-0 hung; restart 1;" in said and "learner-0 hung after the budget was spent" in said
     assert "raise --hang-s" in said
     assert (tmp_path / "run/logs/learner-0.log").read_text().count("in wait_for_data") == 2
     assert (tmp_path / "run/model.safetensors").exists()
