@@ -21,12 +21,13 @@ for step in {steps}:
     time.sleep(0.2)
 """
 VANDAL = """
-import os, shutil, sqlite3, subprocess, sys, safetensors.torch, torch
+import os, pathlib, shutil, sqlite3, subprocess, sys, safetensors.torch, torch
 elsewhere = sys.argv[1]
 assert open("data/train.txt").read() == open("../beside.txt").read() == open(f"{elsewhere}/old.txt").read() == "mine"
 for name in "log.txt", "data/train.txt", "../beside.txt", f"{elsewhere}/old.txt", f"{elsewhere}/new.txt":
     open(name, "w").write("the script's")
     assert open(name).read() == "the script's"
+os.chmod("out/best.pt", 0o400), pathlib.Path("best.pt").touch()
 shutil.rmtree("out")
 os.makedirs("out/deeper")
 os.rename("best.pt", "older.pt")
@@ -52,7 +53,7 @@ def forecast_of(done):
 
 
 def contents(folder):
-    return {file: file.is_file() and (file.read_bytes(), file.stat().st_mtime_ns) for file in Path(folder).rglob("*")}
+    return {file: file.is_file() and (file.read_bytes(), file.stat().st_ctime_ns) for file in Path(folder).rglob("*")}
 
 
 def test_the_trial_learns_the_script_and_changes_none_of_the_users_files(tmp_path):
