@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from diloco._base.arguments import token_count
 from diloco._base.config import launched, setting_texts
+from diloco._base.display.units import UNIT
 from diloco._base.errors import counted, log_warning, name_list, refused
 from diloco._base.launch import this_launch
 from diloco._learner.eager import eager
@@ -492,6 +493,8 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             tokens, self._pending_tokens = self._pending_tokens, 0
             return tokens
         if self._loop is not None:
+            if self._loop.counts_steps:
+                self._runtime.session.described[UNIT] = "steps"
             return self._loop.take_tokens()
         if not self._warned_of_tokens:
             self._warned_of_tokens = True

@@ -178,7 +178,6 @@ void bind_light(py::module_& m) {
   m.def("stride", &rule::stride, py::arg("rate"), py::arg("normalises"), py::arg("orthogonal_side"));
   m.def("group_rate", &rule::group_rate, py::arg("rate"), py::arg("room"), py::arg("excess"));
   m.def("share_of_plan", &watch::share_of_plan, py::arg("status"));
-  m.def("unit_of", &watch::unit_of, py::arg("learners"));
   m.def("joined_status", &watch::joined_status_text, py::arg("answers"));
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
   m.def("pause_between_statuses", &watch::pause_between_statuses, py::arg("status_bytes"));

@@ -33,8 +33,6 @@ class ScriptReporter:
         self._before: dict[str, str] = {}  # the description of the last start
         with suppress(OSError, ValueError, TypeError):
             self._before = dict(json.loads(self._file.read_text())) if self._file else {}
-        if self._before.get(UNIT) in ("steps", "samples"):  # The run's counts need their unit before any further step.
-            session.native.report_script({UNIT: self._before[UNIT]})
 
     def attach(self, optimizer: Optimizer) -> None:
         """Notes the optimizer's first options. After any step its rate is left out, since a schedule may move it."""
@@ -45,7 +43,10 @@ class ScriptReporter:
     def after_step(self) -> None:
         self._steps += 1
         if self._steps == 1:
-            self._first_samples = self._samples()
+            self._first_samples, session = self._samples(), self._session
+            may_be_samples = "batch" in session.described and 0 < session.progress.recent[-1] <= self._first_samples
+            if unit := session.described.get(UNIT, "samples" * may_be_samples):  # The script may fail in the next step.
+                session.native.report_script({UNIT: unit})
         if self._steps == DESCRIBED_AT:
             self.is_due = False
             now = {name: ascii(text)[1:-1][:_LONGEST] for name, text in self._described().items() if text}

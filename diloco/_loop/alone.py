@@ -40,7 +40,10 @@ class Loop:
         is_idle: Whether training is over, so that the optimizer's steps in a last iteration must do nothing.
         divided: The iterators that the script has got from divide().
         lacks_start: Whether the script seems to resume, and has not said from where.
+        counts_steps: Whether take_tokens() counts the numbers of steps().
     """
+
+    counts_steps = False
 
     def __init__(self) -> None:
         self.position = self.iterations = self._length = 0  # The last is that of an epoch of epochs().

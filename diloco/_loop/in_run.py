@@ -72,7 +72,7 @@ class LoopInRun(Loop):
 
     def steps(self, count: int, start: int) -> Generator[int]:
         self._begin(step_numbers(), count, start)
-        tokens = int(self._learner.ranks.rank == 0)  # The tokens of the run are then its steps.
+        tokens, self.counts_steps = int(self._learner.ranks.rank == 0), True
         yield from self._until_end(self.position for _ in self._iterations(lambda _: tokens))
 
     def batches(self, loader: Any, count: int, start: int) -> Generator[tuple[int, Any]]:

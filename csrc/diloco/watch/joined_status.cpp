@@ -217,7 +217,7 @@ json joined_status(const json& answers) {
   if (const Values scales = members(members(each, "effective"), "inner_scale"); !scales.empty()) {
     out["effective"]["inner_scale"] = *scales.front();  // Learners follow that of shard 0.
   }
-  combine(out, each, highest, {"last_refused", "stopped_early"});
+  combine(out, each, highest, {"last_refused", "stopped_early", "unit"});
   combine(out, each, lowest, {"uptime_s", "ended"});
   combine(out, each, choices, {"fitted"});
   if (out.contains("rule") && !out["rule"].empty()) combine(out["rule"], members(each, "rule"), lowest, {"factors"});

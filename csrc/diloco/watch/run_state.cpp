@@ -75,21 +75,6 @@ double merged_share_of_plan(const json& status) {
   return read / total;
 }
 
-// Scripts that count no tokens count samples or steps in their place.
-std::string unit_of_rows(const json& learners) {
-  bool may_be_steps = true;  // A learner may have left before it could describe its script.
-  for (const json& row : learners) may_be_steps = may_be_steps && row.value("tokens", 0.0) <= row.value("step", 0.0);
-  std::set<std::string> told;
-  for (const json& row : learners) {
-    const json script = row.value("script", json::object());
-    if (script.empty()) continue;
-    const std::string unit = script.value("the unit of their counts", "");
-    told.insert(unit == "samples" || (unit == "steps" && may_be_steps) ? unit : "tokens");
-  }
-  if (told.size() > 1) return "tokens";
-  return told.empty() ? "" : *told.begin();
-}
-
 ShardCounters counters_of(const json& status) {
   const json completeness = status.value("completeness", json::object());
   ShardCounters counters;
@@ -148,7 +133,7 @@ RunState run_of(const json& status) {
   }
   for (const json& row : status.at("learners")) run.learners[row.at("id")] = learner_of(row);
   run.data_notes = data_notes(status.value("data", json::array()).dump());
-  run.unit = unit_of_rows(status.at("learners"));
+  run.unit = status.value("unit", "");
   run.share_of_plan = merged_share_of_plan(status);
   run.began_from = status.value(json::json_pointer("/snapshot/began_from"), "");
   run.figures = recent_figures(status.value("figures", json::object()));
@@ -239,8 +224,6 @@ RunState join_shards(const std::vector<ShardAnswer>& answers) {
 }
 
 std::string joined_status_text(const std::string& answers) { return joined_status(json::parse(answers)).dump(); }
-
-std::string unit_of(const std::string& learners) { return unit_of_rows(json::parse(learners)); }
 
 double share_of_plan(const std::string& status) { return merged_share_of_plan(json::parse(status)); }
 

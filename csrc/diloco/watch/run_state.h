@@ -78,7 +78,5 @@ RunState join_shards(const std::vector<ShardAnswer>& answers);
 std::string joined_status_text(const std::string& answers);
 // Returns how much of what the scripts plan to train on is merged, or 0 if they have not told a plan.
 double share_of_plan(const std::string& status);
-// Returns "tokens", "samples" or "steps" for the JSON of a status's learners, or "" if none has described its script yet.
-std::string unit_of(const std::string& learners);
 
 }  // namespace diloco::watch

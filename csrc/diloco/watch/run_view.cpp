@@ -51,7 +51,6 @@ std::string RunView::update(const std::vector<ShardAnswer>& answers, TimePoint n
   remember(measure(run, now - *began_));
   follow_learners(run, now - *began_);
   follow_plan(run.share_of_plan, now - *began_);
-  if (!run.unit.empty()) unit_ = run.unit;
   differences_.update(run);
   curves_.update(run, snapshots);
   return json_text(run);
@@ -88,7 +87,6 @@ void RunView::resume(const std::string& view) {
     track.row.step = row.at("step");
     for (const auto& change : row.at("timeline")) track.changes.emplace_back(change.at(0), state_named(change.at(1)));
   }
-  next.unit_ = earlier.value("unit", next.unit_);
   next.curves_.resume(earlier.value("curves", nlohmann::json::object()).dump(), next.resumed_.tokens);
   *this = std::move(next);
 }
@@ -203,7 +201,7 @@ std::string RunView::json_text(const RunState& run) const {
                   {"shards_answering", run.shards.size()},
                   {"limit", {{"cause", limit.cause}, {"sentence", limit.sentence}}},
                   {"tokens", run.tokens},
-                  {"unit", unit_},
+                  {"unit", run.unit.empty() ? "tokens" : run.unit},
                   {"budget", run.budget},
                   {"left_s", or_null(left_s(run))},
                   {"share_of_plan", run.share_of_plan},

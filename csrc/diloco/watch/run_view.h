@@ -58,7 +58,6 @@ class RunView {
   std::optional<TimePoint> began_;
   Point resumed_;  // the last one of an earlier view, which times and counts are added to
   Rates rates_;
-  std::string unit_ = "tokens";  // as last known
   LearnerDifferences differences_;
   Curves curves_;
   std::vector<Point> history_;  // the last point is the present one

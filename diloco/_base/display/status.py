@@ -63,7 +63,7 @@ def state_of(row: Status) -> str:
 
 def unit_of(status: Status) -> str:
     """Returns what the run's counts of tokens stand for, which is samples or steps if its scripts count no tokens."""
-    return light.unit_of(json.dumps(status.get("learners", []))) or "tokens"
+    return status.get("unit") or "tokens"
 
 
 class Progress(NamedTuple):
@@ -97,7 +97,7 @@ def progress_of(status: Status) -> Progress:
         metrics_text(status.get("figures", {}), unit=unit_of(status)),
         tuple(row["id"] for row in connected if row["step"]),
         unit_of(status),
-        connected == learners and all(row["step"] <= units.DESCRIBED_AT and not row.get("script") for row in learners),
+        not status.get("unit") and connected == learners and all(one["step"] <= units.DESCRIBED_AT for one in learners),
     )
 
 
@@ -222,7 +222,7 @@ def headline(progress: Progress, rows: Sequence[LearnerRow], rate: float = 0.0, 
         parts, rate, pace = ["starting"], 0.0, 0.0
     else:
         done = f" ({share:.1%})" if share else f" ({progress.epochs:.2f} epochs)" if progress.epochs >= 0.01 else ""
-        parts.append(f"{tokens:,} {unit}{done}")
+        parts.append(counted(tokens, unit[:-1]) + done)
     if progress.loss is not None:
         parts.append(f"loss {progress.loss:.4g}")
     if rate:

@@ -42,7 +42,8 @@ def of_first_site(
 ) -> Summary:
     """Summarises the run. It needs `logs` if learners may have outlived a shard's process and its ledger."""
     tokens, budget, unit = last["run_tokens"], int(last["settings"]["max_tokens"]), unit_of(last)
-    work = f"The run has trained on {tokens:,} {unit}" + (f" of a budget of {budget:,}." if budget else ".")
+    work = f"The run has trained on {counted(tokens, unit[:-1])}"
+    work += f" of a budget of {budget:,}." if budget else "."
     summary = Summary(work, [*_undelivered(last)])
     if last["ledger"]["processed"]:
         added = f" added {tokens - first['run_tokens']:,} {unit} and" if first["run_tokens"] else ""

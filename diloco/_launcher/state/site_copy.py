@@ -72,7 +72,7 @@ def best_copy(site: RunDirectory, say: Callable[[str], None]) -> Checkpoint | No
 
 def described(copy: Checkpoint) -> str:
     age = units.duration(max(0.0, time.time() - copy.metadata["as_of"]))
-    return f"the global weights after {copy.metadata['tokens']:,} tokens, which are {age} old"
+    return f"the global weights of {age} ago"
 
 
 def has_newer_model(site: RunDirectory, copy: Checkpoint) -> bool:

@@ -48,6 +48,26 @@ def test_the_owners_output_stands_between_marked_lines_that_are_true(program, tm
     assert "too few" not in view["limit"]["sentence"]
 
 
+ACCUMULATES = """
+import diloco, os, time, torch
+assert "BROKEN" not in os.environ
+model = torch.nn.Linear(4, 4)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), 0.01), model)
+for step in optimizer.steps(12):
+    model(torch.randn(12, 4)).square().mean().backward()
+    if step % 4 == 3:
+        optimizer.step()
+"""
+
+
+def test_a_short_loop_counts_in_steps_and_so_does_a_later_launch_that_no_learner_joins(program, tmp_path):
+    site = Site(program, tmp_path / "site", ACCUMULATES)
+    for variables in ({}, {"BROKEN": 1}):
+        said = site.launch("--learners 1 --max-restarts 0", **variables).end(len(variables))
+        assert "trained on 12 steps" in said and not re.search("token|sample", said), said
+        assert json.loads((site.out / "history.json").read_text())["unit"] == "steps"
+
+
 def test_a_terminal_keeps_a_progress_bar_above_the_table(monkeypatch):
     monkeypatch.setenv("TTY_COMPATIBLE", "1"), monkeypatch.setenv("TTY_INTERACTIVE", "1")
     with redirect_stdout(printed := io.StringIO()), closing(Display()) as display:

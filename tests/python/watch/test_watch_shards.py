@@ -27,6 +27,7 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "ended": (True, False, False),
     "stale": ("", "b", "b"),
     "run_tokens": (700, 800, 800),
+    "unit": ("", "steps", "steps"),
     "trained": ({"a": 5, "b": 2}, {"a": 4, "c": 1}, {"a": 5, "b": 2, "c": 1}),
     "counted_tokens": ({"a": 3}, {"a": 4}, {"a": 4}),
     "merged_tokens": ({"a": 2}, {"a": 3}, {"a": 3}),

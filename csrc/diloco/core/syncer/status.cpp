@@ -47,6 +47,7 @@ std::string Status::json_text() const {
   out["completeness"] = {
       {"complete_rounds", merged.complete_rounds}, {"expected", merged.expected}, {"contributions", merged.contributions}};
   out["run_tokens"] = context().counted().tokens;
+  out["unit"] = write_offs_.unit();
   out["trained"] = out["counted_tokens"] = out["merged_tokens"] = out["counted_steps"] = json::object();
   for (const auto& [learner, total] : write_offs_.totals()) {
     out["trained"][learner] = total.trained;

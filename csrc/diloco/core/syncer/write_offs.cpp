@@ -69,6 +69,7 @@ void WriteOffs::on_joined(const Account& account) {
 }
 
 void WriteOffs::on_left(const Account& account) {
+  earlier_unit_ = unit();
   Row& row = rows_[account.incarnation];
   if (!row.overdue_from) row.elsewhere_to = row.reported_elsewhere_to;
   open_.insert(account.incarnation);
@@ -195,6 +196,7 @@ void WriteOffs::clear() {
   rows_.clear();
   open_.clear();
   retired_.clear();
+  earlier_unit_.clear();
   lost_ = 0;
   final_.reset();
   context().write_off(0);
@@ -240,6 +242,22 @@ std::map<std::string, WriteOffs::Totals> WriteOffs::totals() const {
   return totals;
 }
 
+std::string WriteOffs::unit() const {
+  bool may_be_steps = true;  // A learner may have left before it could describe its script.
+  std::set<std::string> told;
+  for (const auto& [incarnation, account] : ledger_.accounts()) {
+    if (ledger_.is_superseded(incarnation)) continue;
+    if (account.script.empty()) {
+      may_be_steps = may_be_steps && account.tokens <= account.steps;
+      continue;
+    }
+    const auto own = account.script.find("the unit of their counts");
+    told.insert(own != account.script.end() && (own->second == "samples" || own->second == "steps") ? own->second : "tokens");
+  }
+  const std::string& found = told.empty() ? earlier_unit_ : *told.begin();
+  return told.size() > 1 || (found == "steps" && !may_be_steps) ? "tokens" : found;
+}
+
 // What an incarnation has lost at its end is not stored. It follows from whichever weights the run continues with.
 void WriteOffs::store_in(nlohmann::json& record, bool is_last) const {
   for (const auto& [incarnation, row] : rows_) {
@@ -248,6 +266,7 @@ void WriteOffs::store_in(nlohmann::json& record, bool is_last) const {
         {incarnation, row.learner, steps_per_token(incarnation, row), row.fates.dropped.edges(), row.elsewhere_to});
   }
   for (const auto& [learner, sums] : retired_) record["retired"].push_back({learner, sums.lost, sums.counted_steps});
+  if (const std::string known = unit(); !known.empty()) record["unit"] = known;
   if (is_last && final_) record["spent"] = {settings().max_tokens, *final_};
 }
 
@@ -269,6 +288,7 @@ void WriteOffs::take_up(const nlohmann::json& record) {
   for (const auto& one : record.value("retired", nlohmann::json::array())) {
     lost_ += (retired_[one.at(0)] = {one.at(1), one.at(2)}).lost;
   }
+  earlier_unit_ = record.value("unit", earlier_unit_);
   if (record.contains("spent") && record.at("spent").at(0) == settings().max_tokens) final_ = record.at("spent").at(1).get<std::uint64_t>();
   review();
 }

@@ -1,5 +1,5 @@
 // Finds the tokens that learners have trained on and that will not reach the weights, and takes them out of the run's count
-// (docs/reference/faults.md). It reads the other tables, and keeps its sum in the Context.
+// (docs/reference/faults.md). It reads the other tables, and keeps its sum in the Context. It also knows the unit of that count.
 #pragma once
 
 #include <cstdint>
@@ -48,6 +48,8 @@ class WriteOffs : InContext {
     std::uint64_t trained = 0, counted = 0, merged = 0, counted_steps = 0;  // The first three are tokens.
   };
   std::map<std::string, Totals> totals() const;  // by learner id
+  // Returns "samples" or "steps" if the scripts count those as their tokens, and else "tokens". It is "" until one has described itself.
+  std::string unit() const;
   // With `is_last`, no more merges follow in this process.
   void store_in(nlohmann::json& record, bool is_last) const;
   void take_up(const nlohmann::json& record);
@@ -84,6 +86,7 @@ class WriteOffs : InContext {
   std::map<Incarnation, Row> rows_;
   std::set<Incarnation> open_;           // These need another review.
   std::map<std::string, Sums> retired_;  // by learner id
+  std::string earlier_unit_;             // It holds until a learner's present incarnation has described its script.
   std::uint64_t lost_ = 0;
   std::optional<std::uint64_t> final_;  // what was written off when the budget was spent
   std::uint64_t reviewed_epoch_ = 0;    // in which all rows were compared with the weights
