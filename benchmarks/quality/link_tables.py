@@ -105,7 +105,7 @@ def times_on(results: Results, link: float) -> dict[str, SpeedUp]:
     runs = [on(link, script) for script in PANEL]
     return {
         "diloco": median([mean_of(row) for row in by_seed(results, runs, in_time)]),
-        "diloco, over the script at its best rate": mean_of([over_best_rate(results, run) for run in runs]),
+        "diloco, against the script's best learning rate": mean_of([over_best_rate(results, run) for run in runs]),
         "torchft, tuned": mean_of([of_torchft(results, script, link) for script in PANEL]),
         "DDP, tuned": mean_of([of_ddp(results, script, link) for script in PANEL]),
     }

@@ -1,4 +1,4 @@
-"""The README's picture: the table of the speed-up in time, drawn against the link's speed."""
+"""The README's picture: the table of the speed-up in time, drawn against the bandwidth."""
 
 from __future__ import annotations
 
@@ -20,10 +20,8 @@ def picture(results: Results) -> Figure:
     for value, name in (1, "one machine"), (LEARNERS, "ideal"):
         axes.axhline(value, ls=":", color=GREY, lw=1)
         axes.annotate(name, (0.5, value), (0, 3), textcoords="offset points", ha="right", color=GREY)
-    axes.set_xticks(places, [f"{link:g}" for link in LINKS])
-    axes.set(xlabel="steps in which a link carries the model in bf16", ylim=(0, LEARNERS + 1))
+    axes.set_xticks(places, [f"{MBIT_OF_1B / link:,.0f} Mbit/s" if link else "unlimited" for link in LINKS])
+    axes.set(xlabel="equivalent bandwidth for a model of 1 B parameters and 1 s per step", ylim=(0, LEARNERS + 1))
     axes.set_ylabel(f"speed-up of {LEARNERS} machines at equal loss")
-    top = axes.secondary_xaxis("top", xlabel="Mbit/s, for 1 B parameters and steps of 1 s")
-    top.set_xticks(places, [f"{MBIT_OF_1B / link:,.0f}" if link else "unlimited" for link in LINKS])
-    axes.legend(frameon=False, loc="upper right", bbox_to_anchor=(1, 0.86), fontsize=9)
+    axes.legend(frameon=False, loc="upper right", bbox_to_anchor=(1, 0.89), fontsize=9)
     return figure

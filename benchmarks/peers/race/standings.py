@@ -6,16 +6,16 @@ import statistics
 from collections.abc import Sequence
 
 from benchmarks.peers.race.curves import time_to_target
-from benchmarks.peers.race.rules import SEED, SLOW_MODEL_STEPS, SLOWDOWNS, Record
+from benchmarks.peers.race.rules import SEED, SLOWDOWNS, Record
 
 NAMES = {"ours": "diloco", "torchft": "torchft DiLoCo", "by_hand": "DiLoCo by hand", "ddp": "DDP"}
 TITLES = {
     "equal": "Equal learners",
     "straggler": f"One straggler, {SLOWDOWNS['straggler']}x slower",
     "kill": "One learner killed",
-    "decay": "Decaying rate",
-    "eight": "Decaying rate, eight learners",
-    "slow": f"Eight learners, {SLOW_MODEL_STEPS} steps for the model",
+    "decay": "Learning rate decay",
+    "eight": "Learning rate decay, eight learners",
+    "slow": "Eight learners, slowest links",
 }
 TARGETS = {"decay": "decayed_target", "eight": "target_of_eight", "slow": "target_of_eight"}  # or else "target"
 

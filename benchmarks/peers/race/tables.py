@@ -61,7 +61,7 @@ def rivals(found: Record) -> Table:
     for scenario in (one for one in DECAYS if one in found):
         trials = found[scenario]["torchft"]
         rows.append(("torchft", scenario, search.lowest(trials), trials))
-    heading = ["Inner rate", "Outer rate", "Momentum", "`sync_every`", "Fragments", "Delay", "Alpha"]
+    heading = ["Inner learning rate", "Outer learning rate", "Momentum", "`sync_every`", "Fragments", "Delay", "Alpha"]
     return [
         ["Contestant", "Scenario", *heading, "Trials"],
         *(

@@ -48,7 +48,7 @@ def _rows(elements: int, turns: int, suffix: str) -> Iterator[Row]:
     ):
         rates = [8e-9 * size / one for one in seconds]
         text, beside = (
-            f"a shard's rate each way, int4 with keys, fragments of {elements / 1e6:.3g} M, by {limit}",
+            f"a shard's throughput each way, int4 with keys, fragments of {elements / 1e6:.3g} M, by {limit}",
             f"8 B, 8 learners and a sync a minute{remark}",
         )
         ratio = spread([rate / GBIT_PER_S for rate in rates])
