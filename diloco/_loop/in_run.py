@@ -63,6 +63,7 @@ class LoopInRun(Loop):
         self._ranks = self._options.pop("ranks", (self._learner.ranks.rank, self._learner.ranks.size))
         self._averages = MovingAverages(objects_in(keep), model, self._counts_of_averages)
         self._tokens = self._missed_epochs = 0
+        self._stored_per_step = 1
         self._is_in_iteration = self._is_pausing = self._owes_save = self._has_ended = False
         self._shared_decree = 0, ""
         self._present: list[dict[str, Any]] = []  # the learning rates, during an iteration that comes late
@@ -227,9 +228,18 @@ class LoopInRun(Loop):
                 self._check_schedules(is_first=not steps)
                 plan.early_stop.is_wished = self._is_told_to_stop
                 plan.after_step()
+                self._note_accumulation()
             numbers.look_ahead()
         if numbers.next is None:
             self._end()
+
+    def _note_accumulation(self) -> None:
+        """Stores the iterations of a step once they are known, so that a restart leases whole steps from its first."""
+        per_step = self._numbers.per_step
+        self._learner.describe("batches of a step", str(per_step) if per_step > 1 else "")
+        if per_step > self._stored_per_step:
+            self._stored_per_step = per_step
+            self._learner.save_own(["kept numbers"])
 
     def _front(self) -> int:
         """Returns the next number, or a higher one that the run is known to have reached."""

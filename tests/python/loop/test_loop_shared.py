@@ -295,6 +295,24 @@ fact(left=next(average.parameters()).mean().item(), step=step)
     assert math.log(run.facts("left")[0]["left"], 0.99) == pytest.approx(100, abs=5)
 
 
+def test_a_learner_that_is_killed_early_returns_with_whole_steps(site):
+    run = site("""
+optimizer, numbers = wrapped(), []
+for step in optimizer.steps(400):
+    numbers.append(step)
+    if step % 4 == 3:
+        train()
+        fact(numbers=numbers, is_restart=os.path.exists("killed"))
+        numbers = []
+    if step > 100 and os.environ["DILOCO_SHARE"] == "0/2" and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+""").launch("--learners 2", MEET=2, PACE=0.1)
+    assert "script-changed" not in run.end()
+    later = [one["numbers"] for one in run.facts("numbers") if one["is_restart"] and one["who"] == "learner-0 0"]
+    assert later and all(one == list(range(one[-1] - 3, one[-1] + 1)) for one in later)
+
+
 def test_an_epoch_has_the_batches_the_index_and_the_means_of_the_script_alone(site):
     run = site("""
 optimizer, loader = wrapped(), DataLoader(table(500, 0), 16)
