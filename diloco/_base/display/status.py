@@ -231,7 +231,11 @@ def headline(progress: Progress, rows: Sequence[LearnerRow], rate: float = 0.0, 
         parts.append(f"{units.duration((1 - share) / pace)} left")
     elsewhere = set(progress.at_work) - {row.name for row in rows}  # A joined site has rows only for its own.
     learners = sum(row.state in _AT_WORK for row in rows) + len(elsewhere)
-    return ", ".join([*parts, counted(learners, "learner")] if learners else parts)
+    if learners:
+        parts.append(counted(learners, "learner"))
+    elif "starting" not in parts and any(row.state == "starting" for row in rows):
+        parts.append("starting")
+    return ", ".join(parts)
 
 
 def learner_cells(rows: Sequence[LearnerRow], unit: str) -> list[dict[str, object]]:

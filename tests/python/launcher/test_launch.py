@@ -29,7 +29,7 @@ from safetensors.torch import load_file
 from watching import view_at
 
 from diloco._base.display.command import CommandError
-from diloco._base.display.status import Display, LearnerRow, Progress, progress_of
+from diloco._base.display.status import Display, LearnerRow, Progress, headline, progress_of
 from diloco._base.light import light
 from diloco._checkpoint.run_directory import RunDirectory
 from diloco._launcher.clusters import local
@@ -317,6 +317,10 @@ def test_a_log_gets_short_lines_and_each_change_of_a_learner_once(monkeypatch, c
         "learner-7 training",
         "61,000 tokens (61.0%), loss 2.5, 1,000 tokens/s, 39.0 s left, 8 learners",
     ]
+
+
+def test_a_run_that_continues_shows_its_count_while_its_learners_start():
+    assert headline(Progress(1, unit="steps"), [LearnerRow("learner-0", "starting", 0, 0, 0)]) == "1 step, starting"
 
 
 def attention(status):
