@@ -37,6 +37,10 @@ class RunDirectory:
     def learner_states(self) -> Path:
         return self.path / "state" / "learners"
 
+    def description(self, learner: str) -> Path:
+        """Returns the file with the settings and versions that a learner's script had at its last start."""
+        return self.learner_states / f"{learner}.script.json"
+
     @property
     def received(self) -> Path:
         return self.learner_states / RECEIVED

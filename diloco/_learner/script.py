@@ -29,7 +29,7 @@ class ScriptReporter:
         self._first: dict[str, str] = {}
         self._steps = self._first_samples = 0
         run = of_this_learner() if self.is_due else None
-        self._file = run.learner_states / f"{session.learner_id}.script.json" if run else None
+        self._file = run.description(session.learner_id) if run else None
         self._before: dict[str, str] = {}  # the description of the last start
         with suppress(OSError, ValueError, TypeError):
             self._before = dict(json.loads(self._file.read_text())) if self._file else {}

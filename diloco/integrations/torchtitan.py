@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from diloco.integrations._frameworks.library import release_of, require_series
 from diloco.integrations._frameworks.torchtitan import TORCHTITAN
+from diloco.integrations._titan.position import refuse_run_of_other_version
 
 require_series(TORCHTITAN)
 # torchtitan's own requirements name no version of torch.
@@ -36,6 +37,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--data-ranks", metavar="FIRST/TOTAL")
     ours, theirs = parser.parse_known_args(arguments)
     TORCHTITAN.check()
+    refuse_run_of_other_version()
     init_logger()
     config = ConfigLoader().load(theirs)
     refuse_unsupported(config)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from io import BytesIO
@@ -9,9 +10,27 @@ from pathlib import PurePath
 from pickle import Unpickler, UnpicklingError, dumps
 from typing import Any, NoReturn
 
-from diloco._loop.toolkit import pack
+from diloco._base.errors import refused
+from diloco._base.launch import this_launch
+from diloco._loop.toolkit import of_this_learner, pack
+from diloco.integrations._frameworks.torchtitan import TORCHTITAN
 
+VERSION = "the version of torchtitan"  # in a learner's description of its script
 _PICKLED = "#pickled"
+
+
+def refuse_run_of_other_version() -> None:
+    """Each minor version of torchtitan has its own names of weights, checkpoints and places in the data."""
+    run, then = of_this_learner(), ""
+    with suppress(OSError, ValueError):
+        then = json.loads(run.description(this_launch().learner_id).read_text()).get(VERSION, "") if run else ""
+    if then and not then.startswith(f"{TORCHTITAN.oldest}."):
+        raise refused(
+            "refused-layout",
+            f"this run was trained with torchtitan {then}, whose weights and places in the data {TORCHTITAN.oldest} "
+            "cannot load. Finish it with the versions of torchtitan and diloco that began it, or choose another --out "
+            "for a new run. `diloco export` still gives its model",
+        )
 
 
 class _PlainValues(Unpickler):
@@ -70,7 +89,7 @@ class Position:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if "place" not in state:
-            raise ValueError("the loader has no state of plain values, so it reads the data again up to its position")
+            raise ValueError("it has no place that this loader can load, which reads the data again up to its position")
         if state["rank"] != self._rank:
             raise ValueError(
                 f"it belongs to data-parallel rank {state['rank']}, and this is rank {self._rank}, so data may be "

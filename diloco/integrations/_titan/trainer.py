@@ -19,7 +19,7 @@ from diloco._loop.handle import LearnerHandle
 from diloco._loop.toolkit import Template, hints_of
 from diloco.integrations._titan.data import data_ranks
 from diloco.integrations._titan.leased import LeasedData
-from diloco.integrations._titan.position import Position, dataset_of
+from diloco.integrations._titan.position import VERSION, Position, dataset_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -90,7 +90,7 @@ class LearnerTrainer(Trainer):
         optim.optimizers = self.optimizers
         self._learner = learner = LearnerHandle(self.optimizers)
         learner.resume_at(self.step)
-        learner.describe("the version of torchtitan", version("torchtitan"))
+        learner.describe(VERSION, version("torchtitan"))
         learner.describe("dataset", dataset_of(self.config.dataloader))
         self.optimizers.recover(
             data=self.dataloader.loader if self._leases else (), own=self._own, patience_s=patience_s

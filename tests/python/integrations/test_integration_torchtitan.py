@@ -4,10 +4,12 @@ import json
 import os
 import pickle
 import re
+import shutil
 import signal
 import sys
 from functools import partial
 from importlib import import_module, metadata
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -18,14 +20,17 @@ from launched import events, logs, status_of, until
 from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tokenizers import Tokenizer, models, pre_tokenizers
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from warm_starts import relayed_to
 
 from diloco.integrations._frameworks.library import release_of
 from diloco.integrations._titan.data import data_ranks
-from diloco.integrations._titan.position import Position
+from diloco.integrations._titan.position import Position, refuse_run_of_other_version
 
 MODULE, ON_CPU, LENGTH = "diloco.integrations.torchtitan", "torchtitan_on_cpu", 16
 PRETRAIN = ("--preset", "auto", "--setting", "sync_every=4", "--setting", "num_fragments=2")
+OF_0_3 = Path(__file__).parents[2] / "released/torchtitan-0.3"
+WITHOUT_MODEL = shutil.ignore_patterns("model*")
 pytestmark = pytest.mark.timeout(600)
 
 
@@ -304,6 +309,27 @@ def test_a_pickle_in_the_loaders_own_state_runs_no_code(tmp_path):
 
     assert stored([1, {"a": None}])["place"] == {"hf": {"#pickled": [1, {"a": None}]}}
     assert stored(Touches()) == {} and not (tmp_path / "ran").exists()
+
+
+def test_a_stored_run_of_torchtitan_0_3_exports_its_model_and_names_its_version(tmp_path, monkeypatch):
+    shutil.copytree(OF_0_3, tmp_path / "run", ignore=WITHOUT_MODEL)
+    for target in ("model.safetensors", "model/"):
+        assert (done := run_diloco("export", "run", target, cwd=tmp_path)).returncode == 0, done.stderr
+    dcp_to_torch_save(tmp_path / "model", tmp_path / "folder.pt")
+    exported = load_file(tmp_path / "model.safetensors"), torch.load(tmp_path / "folder.pt")
+    stored = load_file(OF_0_3 / "model.safetensors"), load_file(OF_0_3 / "model-of-torchtitan.safetensors")
+    torch.testing.assert_close(exported, stored, rtol=0, atol=0)
+    describe_launch(monkeypatch, learner_id="learner-0", run_dir=str(tmp_path / "run"))
+    with pytest.raises(ValueError, match=r"trained with torchtitan 0\.3\.0.*Finish it with"):
+        refuse_run_of_other_version()
+
+
+def test_a_launch_of_a_stored_run_of_torchtitan_0_3_is_refused_and_keeps_its_weights(run):
+    shutil.copytree(OF_0_3, run.out, ignore=WITHOUT_MODEL)
+    run.launch("--learners 1 --max-tokens 320", "llama3")
+    assert run.launcher.wait(300) == 1 and "trained with torchtitan 0.3.0" in run.launcher.tail(), logs(run.out)
+    now, then = (load_file(folder / "model.safetensors") for folder in (run.out, OF_0_3))
+    torch.testing.assert_close(now, then, rtol=0, atol=0)
 
 
 def test_sites_may_say_which_data_are_theirs(monkeypatch):

@@ -1,0 +1,1 @@
+{"digest": "0442f4445c0dcb66aa3a8b4afd727ed1597f6b29eb9f4e4f4ccee5b68073a0cdea1139ca3b1d42f3"}
