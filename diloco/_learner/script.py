@@ -48,10 +48,17 @@ class ScriptReporter:
             if unit := session.described.get(UNIT, "samples" * may_be_samples):  # The script may fail in the next step.
                 session.native.report_script({UNIT: unit})
         if self._steps == DESCRIBED_AT:
-            self.is_due = False
-            now = {name: ascii(text)[1:-1][:_LONGEST] for name, text in self._described().items() if text}
-            self._session.native.report_script(dict(list(now.items())[:_MOST]))
+            now = self._report()
+            self.is_due = now.get(UNIT) == "steps" and UNIT not in self._session.described  # It is only inferred.
             self._warn_of_changes(now | self._shared_settings())
+        elif self._steps > DESCRIBED_AT and self._session.progress.recent[-1] > 1:
+            self.is_due = False
+            self._report()
+
+    def _report(self) -> dict[str, str]:
+        now = {name: ascii(text)[1:-1][:_LONGEST] for name, text in self._described().items() if text}
+        self._session.native.report_script(dict(list(now.items())[:_MOST]))
+        return now
 
     def _samples(self) -> int:
         return sum(reader.samples_given for reader in self._session.readers.attached.values())
