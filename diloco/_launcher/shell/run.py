@@ -424,12 +424,8 @@ class _Shell:
         if gained:
             gains = [*gain.sentences(gained, unit_of(status), warned, in_lockstep=self._view.lockstep)]
             picture = gain.picture(gained, gains)
-        lines = [
-            f"{title} {found.work}".strip(),
-            *([] if end.failures else gains),
-            summary.last_metrics(status),
-            *attention,
-        ]
+        speed = [] if end.failures else gains
+        lines = [f"{title} {found.work}".strip(), *speed, summary.last_metrics(status), *attention]
         failures = [failure.text for failure in end.failures]
         opening = [*failures, found.work, *attention, *found.details, *models]
         if self._syncer and (report := results.open_report(options.directory, title, picture, opening)):

@@ -327,7 +327,8 @@ def test_a_stored_run_of_torchtitan_0_3_exports_its_model_and_names_its_version(
 def test_a_launch_of_a_stored_run_of_torchtitan_0_3_is_refused_and_keeps_its_weights(run):
     shutil.copytree(OF_0_3, run.out, ignore=WITHOUT_MODEL)
     run.launch("--learners 1 --max-tokens 320", "llama3")
-    assert run.launcher.wait(300) == 1 and "trained with torchtitan 0.3.0" in run.launcher.tail(), logs(run.out)
+    assert run.launcher.wait(300) == 1, logs(run.out)
+    assert "trained with torchtitan 0.3.0" in (said := "\n".join(run.launcher.stdout_lines)) and "restart" not in said
     now, then = (load_file(folder / "model.safetensors") for folder in (run.out, OF_0_3))
     torch.testing.assert_close(now, then, rtol=0, atol=0)
 
