@@ -42,7 +42,7 @@ def ctl(
         ValueError: The syncer refuses the command.
         ConnectionError: No answer came within `timeout_s`. Its `code` tells why, as for `diloco.status()`.
     """
-    texts = config.setting_texts(settings, "an order", ())
+    texts = config.setting_texts(settings, "a command", ())
     keys = config.key_files(key_file, syncer_key_file)
     syncer, order, learner = address("syncer", syncer), text("order", order, "pause"), text("learner", learner)
     within_s, timeout_s = seconds("within_s", within_s), seconds("timeout_s", timeout_s)
@@ -58,7 +58,7 @@ def ctl(
         except (ValueError, ConnectionError) as error:
             if not replies:
                 raise
-            advice = "The shards before it have carried the order out; repeat it, or take it back"
+            advice = "The shards before it have executed the command; repeat it, or undo it"
             raise with_code(code_of(error), type(error)(f"shard {index}: {error}. {advice}")) from None
         if order == "drain":  # the learner tells the other shards itself
             break

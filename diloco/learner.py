@@ -207,7 +207,7 @@ class Learner:
         return self._runtime.step(token_count(tokens), float(lr))
 
     def report_loss(self, loss: float | Tensor) -> None:
-        """Reports a training loss for the syncer's page, its metrics and `diloco status --watch`. The syncer warns
+        """Reports a training loss for the dashboard, Prometheus and `diloco status --watch`. The syncer warns
         if it is far from those of the other learners. Training does not depend on it.
 
         Call it as often as you like. The values are averaged, and a tensor is read at most twice a second, without
@@ -216,7 +216,7 @@ class Learner:
         eager()(self._runtime.context.telemetry.report_loss, loss)
 
     def report(self, name: str, value: float | Tensor) -> None:
-        """Reports a named figure, such as `eval_loss`, for the page, the status, the metrics and the launcher's line.
+        """Reports a metric, such as `eval_loss`, for the dashboard, the status, Prometheus and the launcher's output.
 
         It is plotted at the tokens that the run had at this learner's last step, or when it joined or finished. The
         call reads a tensor at once, but does not wait for the network. It also works after `close()`, and then waits

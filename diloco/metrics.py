@@ -26,10 +26,10 @@ def flatten(stats: Mapping[str, Any], status: Mapping[str, Any] | None = None, *
     Args:
         stats: of DiLoCoOptimizer or Learner.
         status: `diloco.status()`; adds what only the syncer knows, under `outer/` and `sync/`, and the run's reported
-            figures under `figures/`.
+            metrics under `figures/`.
         train: values of your own, such as loss=2.3, under `train/`.
 
-    Apart from the figures, the keys are the same for every learner, setting and state; what a learner has none of is 0.
+    Apart from those metrics, the keys are the same for every learner, setting and state. A missing value is 0.
     docs/reference/status.md lists them.
     """
     versions = [n for _, n in stats["versions"]]

@@ -24,15 +24,15 @@ _DECAYS: dict[str, Callable[[float], float]] = {
 class ProgressLR(LRScheduler):
     """Sets the learning rate from the share of the token budget, `max_tokens`, that all learners have spent.
 
-    It does not count steps, so slow, fast and restarted learners all use the same rate. Call `step()` after each
-    optimizer step, as for any scheduler. Until the syncer has been reached it keeps the initial rate, unless the
-    learner was given `max_tokens` too.
+    It does not count steps, so slow, fast and restarted learners all use the same learning rate. Call `step()` after
+    each optimizer step, as for any scheduler. Until the syncer has been reached it keeps the initial learning rate,
+    unless the learner was given `max_tokens` too.
 
     Args:
         optimizer: A `DiLoCoOptimizer`, or any optimizer together with `learner`. It may be a container of optimizers.
-        warmup: The share of the budget over which the rate rises linearly from 0 to the optimizer's own.
+        warmup: The share of the budget over which the learning rate rises linearly from 0 to the optimizer's own.
         decay: "cosine", "linear", or a function that falls from 1 to 0 as its argument goes from 0 to 1.
-        final: The rate at the end, as a share of the optimizer's own.
+        final: The learning rate at the end, as a share of the optimizer's own.
         decay_from: The share of the budget at which the decay begins. By default it follows the warm-up.
         learner: The `Learner` of a loop that does not use `DiLoCoOptimizer`.
 
@@ -74,7 +74,7 @@ class ProgressLR(LRScheduler):
         if not all("lr" in group for group in target.param_groups):
             raise ValueError(
                 f"ProgressLR: expected an 'lr' in the groups of the optimizer or of those in it, and "
-                f"{type(optimizer).__name__} has none; set the rate yourself from the learner's progress"
+                f"{type(optimizer).__name__} has none; set the learning rate yourself from the learner's progress"
             )
         if target is not optimizer:  # torch would warn that it was never stepped
             target._opt_called = True  # type: ignore[attr-defined]
@@ -111,7 +111,7 @@ class ProgressLR(LRScheduler):
             )
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the optimizer's own rates. The place in the schedule is the run's, so it is not saved."""
+        """Returns the base learning rates. The position in the schedule is the run's, so it is not saved."""
         return {"base_lrs": list(self.base_lrs), "last_epoch": self.last_epoch}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""`diloco ctl`: orders to a running syncer, from its own machine."""
+"""`diloco ctl`: sends control commands to a running syncer."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def give(
     order: Annotated[
         str,
         typer.Argument(
-            metavar="[DIRECTORY] ORDER", help="The --out of a launch, and then set, pause, resume, drain or readmit."
+            metavar="[DIRECTORY] COMMAND", help="The --out of a launch, and then set, pause, resume, drain or readmit."
         ),
     ],
     what: Annotated[
@@ -67,5 +67,5 @@ def _arguments(order: str, what: list[str]) -> tuple[dict[str, str], str]:
     if order not in ("pause", "resume"):
         raise ValueError(f"expected set, pause, resume, drain or readmit, got '{order}'")
     if what:
-        raise ValueError(f"{order}: expected nothing after it, got {' '.join(what)}; a directory goes before the order")
+        raise ValueError(f"{order}: expected nothing after it, got {' '.join(what)}; a directory goes before it")
     return {}, ""

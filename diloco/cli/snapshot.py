@@ -78,5 +78,5 @@ def run_snapshot(
     with suppress(OSError):  # The run may have ended since.
         status = diloco.status(target.address, key_file=target.key_file, syncer_key_file=target.syncer_key_file)
         if nearest := nearest_text(status, light.stored_state(folder)[1]):
-            print(f"nearest figures: {nearest}")
+            print(f"nearest metrics: {nearest}")
     return 3 if index["missing"] else 0

@@ -32,7 +32,7 @@ def show_status(
         bool, typer.Option("--watch", help="Show progress, loss, a timeline and what limits the run, until Ctrl-C.")
     ] = False,
     is_whole: Annotated[
-        bool, typer.Option("--all", help="Also show each fragment, the open rounds and the syncer's own figures.")
+        bool, typer.Option("--all", help="Also show each fragment, the open rounds and the syncer's timings and memory.")
     ] = False,
 ) -> int:
     """Show the learners of a run, and what its rounds wait for."""
@@ -86,8 +86,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
     if scale := inner_scale_text(status):
         lines.append(f"optimizer: it uses {scale}")
-    if figures := status.get("figures"):
-        lines.append(f"figures: {metrics_text(figures, len(figures), unit)}")
+    if metrics := status.get("figures"):
+        lines.append(f"metrics: {metrics_text(metrics, len(metrics), unit)}")
     if device := status.get("merge_device"):
         lines.append(f"merges: {units.device_merges(device)}")
     if kept := status.get("capture"):
@@ -174,7 +174,7 @@ def _details(learner: dict[str, Any], is_whole: bool) -> dict[str, object]:
         "trained": learner["tokens"],
         "contact": f"{units.duration(learner['last_contact_s'])} ago",
         "bad": learner["bad_payloads"],
-        "lives": learner["lives"],
+        "incarnations": learner["lives"],
     }
     return usual | rest if is_whole else usual
 

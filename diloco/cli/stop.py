@@ -60,7 +60,7 @@ def stop(out: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The --ou
         raise CommandError(f"no launch is running in {out}{hint}", 1)
     print(f"The launch in {out} is stopping. Ctrl-C ends only this wait.", flush=True)
     if not (result := await_result(run)):
-        raise CommandError("the launcher has died, or gives no sign of life. Its command continues the run", 1)
+        raise CommandError("the launcher has died, or does not respond. Its command continues the run", 1)
     if result["status"]:
         raise CommandError(f"the launch has ended with status {result['status']}; its output has the reason", 1)
     model = out / "model.safetensors"

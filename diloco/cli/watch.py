@@ -1,4 +1,4 @@
-"""`diloco status --watch`: the launcher's table, with the charts and timelines of the syncer's page."""
+"""`diloco status --watch`: the launcher's table, with the charts and timelines of the dashboard."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def watch_status(syncer: str, timeout_s: float, keys: tuple[str, str]) -> None:
 
 
 def _samples(syncer: str, timeout_s: float, keys: tuple[str, str]) -> Iterator[tuple[Status, View]]:
-    """Yields the last status that has come, and the page's view of the run."""
+    """Yields the last status that has come, and the dashboard's view of the run."""
     view, status = light.RunView(), Status()
     answers = shard_status.ask(syncer, timeout_s, keys, need_all=False)
     while True:

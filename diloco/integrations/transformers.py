@@ -80,7 +80,7 @@ def join(
         recover: Whether a learner that joins a run under way copies the optimizer state, the scheduler and
             `global_step` from a donor. Set it on all learners. The default is True under `diloco launch`.
         patience_s: How long `recover` waits for the syncer or a silent donor.
-        evaluate_global: Whether `evaluate()` uses the global weights, and reports its figures to the run, such as
+        evaluate_global: Whether `evaluate()` uses the global weights, and reports its metrics to the run, such as
             `eval_loss`. The model in a checkpoint is then the global one too.
         **options: The keyword arguments of `Learner`.
 

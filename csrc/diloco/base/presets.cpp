@@ -9,8 +9,8 @@ const std::vector<PresetInfo>& presets() {
       {"auto",
        "ours",
        "For fine-tuning and for training from scratch. The isotropic merge with Nesterov momentum on hidden matrices and on the embeddings "
-       "and heads of a vocabulary, and a plain average with a lower rate on small tables, classifiers and routers. The syncer fits these "
-       "values to the run, and measures how long an outer step can be. docs/results/quality.md has the results.",
+       "and heads of a vocabulary, and a plain average with a lower outer learning rate on small tables, classifiers and routers. The "
+       "syncer fits these values to the run, and measures how large an outer step can be. docs/results/quality.md has the results.",
        {rule::kSettings.begin(), rule::kSettings.end()}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",
@@ -24,8 +24,8 @@ const std::vector<PresetInfo>& presets() {
         {"anchor", "syncer"},        {"adopt", "overwrite"}}},
       {"streaming",
        "Streaming DiLoCo (2025)",
-       "The paper has an outer rate of 0.4, a momentum of 0.9 and one step of overlap, and keeps half of the local weights. Each of its "
-       "8 fragments has 3 interleaved layers, so give num_fragments = layers / 3. Its FP4 "
+       "The paper has an outer learning rate of 0.4, a momentum of 0.9 and one step of overlap, and keeps half of the local weights. "
+       "Each of its 8 fragments has 3 interleaved layers, so give num_fragments = layers / 3. Its FP4 "
        "deltas travel as bf16 here.",
        {{"mode", "lockstep"},        {"offsets", "streaming"},       {"sync_every", "100"},
         {"num_fragments", "8"},      {"overlap_steps", "1"},         {"fragmenter", "strided"},
@@ -34,7 +34,7 @@ const std::vector<PresetInfo>& presets() {
       {"diloco",
        "DiLoCo (2023)",
        "All weights are averaged every 500 steps, and travel as f32. The outer step has Nesterov momentum with the paper's best values, "
-       "a rate of 0.7 and a momentum of 0.9.",
+       "a learning rate of 0.7 and a momentum of 0.9.",
        {{"mode", "lockstep"},        {"sync_every", "500"},          {"num_fragments", "1"},
         {"overlap_steps", "0"},      {"weights", "equal"},           {"merge", "mean"},
         {"outer_optimizer", "nesterov"}, {"outer_lr", "0.7"},        {"outer_momentum", "0.9"},

@@ -134,7 +134,7 @@ std::vector<Field> make_fields() {
              "their links, unless you set them. It needs mode = decoupled and grace = auto.")
           .needs_syncer("the syncer measures the run"),
       number("trust_radius", &S::trust_radius, "", between(0, 1e3),
-             "With fit, the bound on the scaled inner and outer steps (docs/design/rule.md). With 0, neither is lengthened.")
+             "With fit, the bound on the scaled inner and outer steps (docs/design/rule.md). With 0, neither is scaled up.")
           .needs_syncer("the syncer measures the run"),
       choice("scale_inner", &S::scale_inner, kSwitch,
              "With fit, the syncer adapts the inner optimizer's learning rate, momentum and beta2 to the number of learners.")
@@ -200,7 +200,7 @@ std::vector<Field> make_fields() {
            "Other rules for some tensors: REGEX=mean, REGEX=rda or REGEX=iso (ECMAScript), separated by semicolons. The first rule that "
            "matches anywhere in the name applies, also to 1-D tensors. The rule of preset = auto comes after yours."),
       number("iso_gain", &S::iso_gain, "", {.low = 0, .high = 1e3, .low_open = true},
-             "Factor on the result of the isotropic merge, which is shorter than the mean."),
+             "Factor on the result of the isotropic merge, whose norm is smaller than that of the mean."),
       number("iso_floor", &S::iso_floor, "", {.low = 0, .high = 1e3},
              "The least factor that the isotropic merge, with its gain, may give the largest directions of an update."),
       choice("outer_optimizer", &S::outer_optimizer, kOuters, "The optimizer that the syncer applies to the merged pseudo-gradient."),

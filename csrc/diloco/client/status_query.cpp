@@ -95,7 +95,7 @@ std::string give_order(const std::string& endpoint, Ctl order, Seconds timeout, 
     order.id = fmt::format("{:08x}{:08x}", random(), random());
   }
   return command(endpoint, MessageType::kCtl, encode(order), timeout, keys,
-                 fmt::format(": the order may have been carried out; give it again with id {}, which does nothing twice", order.id));
+                 fmt::format(": the command may have been executed; repeat it with id {}, so that it runs only once", order.id));
 }
 
 }  // namespace diloco

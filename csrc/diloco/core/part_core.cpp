@@ -140,7 +140,7 @@ class PartCore::Impl {
         break;
       case MessageType::kBegin:
         if (const auto begin = decode_begin(frame.payload, &why); !begin) bad(why);
-        else if (!is_of(model.plan(), begin->fragment, frame.shard) || !is_version(begin->kind, settings)) bad("not an image of the plan");
+        else if (!is_of(model.plan(), begin->fragment, frame.shard) || !is_version(begin->kind, settings)) bad("not weights of the plan");
         else on_begin(link, header, *begin);
         break;
       case MessageType::kChunk:

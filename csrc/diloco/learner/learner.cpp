@@ -407,7 +407,7 @@ std::string Learner::describe() const {
   const auto& island = impl_->options.island;
   const Part part = island ? in_order_of(impl_->layout(), island->layout, island->held) : Part{};
   const LearnerBudget budget = learner_budget(held, plan_of_part(*impl_->plan(), part), settings, impl_->options.staging_bytes);
-  return text + fmt::format(", staged {:.1f} MiB, left out {:.1f} MiB, sent images {:.1f} MiB, arriving {:.1f} MiB; mostly {:.1f} MiB in all, at "
+  return text + fmt::format(", staged {:.1f} MiB, left out {:.1f} MiB, sent copies {:.1f} MiB, arriving {:.1f} MiB; mostly {:.1f} MiB in all, at "
                             "most {:.1f} MiB; {} fragments, one sync of each per {} steps, {} steps of overlap; mode {}, merge {}, adopt "
                             "{}, wire {}",
                             static_cast<double>(stats.staged_bytes) * mib,

@@ -48,7 +48,7 @@ void ShardInvariants::Impl::on_optimizer(const SessionBooks& session, const Hear
   told = heartbeat;
   const double most = rule::scales_inner(settings) ? std::sqrt(static_cast<double>(options.learners.size())) : 1.0;
   if (heartbeat.rate_scale < 1.0 || heartbeat.rate_scale > most) {
-    fail("fit", fmt::format("{} has {} times its inner rate, and may have {}", session.life->id, heartbeat.rate_scale, most));
+    fail("fit", fmt::format("{} has {} times its inner learning rate, and may have {}", session.life->id, heartbeat.rate_scale, most));
   }
 }
 

@@ -229,7 +229,7 @@ void ShardInvariants::Impl::on_merge(const nlohmann::json& line, const MergeReco
       continue;
     }
     if (tombs.contains(of->incarnation) && !books.closing) {
-      fail("tombstone", fmt::format("{} is merged after it was sent away", of->id));
+      fail("tombstone", fmt::format("{} is merged after it was evicted", of->id));
     }
     run.settle(*of, p, member.from, member.to, index);
     Share& books_of = share(*of, p);

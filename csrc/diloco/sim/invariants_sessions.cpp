@@ -21,7 +21,7 @@ void ShardInvariants::Impl::open_session(PeerId peer, const Header& header) {
     return fail("one_session", fmt::format("a WELCOME for incarnation {:016x}, which has not introduced itself",
                                            header.incarnation));
   }
-  if (tombs.contains(of->incarnation)) fail("tombstone", fmt::format("{} is admitted again after it was sent away", of->id));
+  if (tombs.contains(of->incarnation)) fail("tombstone", fmt::format("{} is admitted again after it was evicted", of->id));
   for (const auto& [id, other] : sessions) {
     if (other.life->id == of->id) fail("one_session", fmt::format("{} is admitted while it has a session", of->id));
   }

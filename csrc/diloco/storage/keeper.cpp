@@ -211,7 +211,7 @@ void Keeper::store_ordered(std::unique_lock<std::mutex>& lock) {
   } catch (const std::exception& failed) {
     told_.log(LogLevel::kError,
               coded("storage-failed",
-                    fmt::format("storage: {}; until a version is stored, a restart undoes the last order", failed.what())));
+                    fmt::format("storage: {}; until a version is stored, a restart undoes the last `diloco ctl set`", failed.what())));
   }
   lock.lock();
 }

@@ -184,17 +184,17 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--endpoint-file", syncer.endpoint_file, "Write the address, with the chosen port, to this file [default none]")
       ->type_name("FILE");
   auto* http = app.add_option("--http", arguments.http.address,
-                              "Serve a read-only page and /metrics here; its URL also goes to the --endpoint-file plus .http [default none]")
+                              "Serve a read-only dashboard and /metrics here; its URL also goes to the --endpoint-file plus .http [default none]")
                    ->type_name("HOST:PORT");
   app.add_flag("--http-public", arguments.http.is_public, "Allow an --http address that other machines can reach; HTTP has no keys")
       ->needs(http);
-  app.add_option("--http-shards", arguments.http.shards, "The --http addresses of the other shards, for the page [default none]")
+  app.add_option("--http-shards", arguments.http.shards, "The --http addresses of the other shards, for the dashboard [default none]")
       ->type_name("HOST:PORT,...")
       ->needs(http);
-  app.add_option("--http-record", arguments.http.record, "Keep the page's history here across restarts, and as report.html [default none]")
+  app.add_option("--http-record", arguments.http.record, "Keep the dashboard's history here across restarts, and as report.html [default none]")
       ->type_name("DIR")
       ->needs(http);
-  app.add_option("--http-run-dir", arguments.http.run_directory, "The page lists the snapshots/ of this directory [default: --http-record]")
+  app.add_option("--http-run-dir", arguments.http.run_directory, "The dashboard lists the snapshots/ of this directory [default: --http-record]")
       ->type_name("DIR")
       ->needs(http);
   app.add_option("--merge-threads", syncer.merge_threads, "Threads that validate and merge [default: one for every core]")

@@ -177,7 +177,7 @@ struct Syncer::Impl {
     core_options.ordered = gathered.taken_from.empty() ? directory->ordered() : gathered.ordered;
     for (const auto& [name, value] : directory->overruled()) {
       log(LogLevel::kWarning, "order-lapsed",
-          fmt::format("the stored order {} = {} no longer holds: this syncer was started with another {} "
+          fmt::format("the stored `diloco ctl set {}={}` no longer applies: this syncer was started with another {} "
                       "than the last", name, value, name));
     }
     if (is_hosted_elsewhere(directory->path())) {

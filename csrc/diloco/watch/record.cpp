@@ -44,7 +44,7 @@ std::string restore_record(const std::string& directory, RunView& view) {
   } catch (const std::exception& error) {
     std::filesystem::rename(path, path + ".damaged", ignored);
     return fmt::format(
-        "expected a history in '{}', and could not read it ({}). It is kept with the suffix .damaged, and the page starts anew", path,
+        "expected a history in '{}', and could not read it ({}). It is kept with the suffix .damaged, and the dashboard starts anew", path,
         error.what());
   }
 }

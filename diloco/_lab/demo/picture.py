@@ -143,7 +143,7 @@ def kill_marks(axis: Any, record: DemoRecord, names: list[str]) -> None:
     axis.plot([kill.at_s], [row], marker="X", ms=11, color=MARK, mec="white", mew=1, clip_on=False)
     axis.plot([kill.back_at_s], [row], marker=">", ms=10, color=MARK, mec="white", mew=1)
     middle = (kill.at_s + kill.back_at_s) / 2
-    axis.text(middle, row, f"SIGKILL, {kill.back_at_s - kill.at_s:.0f} s away", color=MARK, ha="center", va="center")
+    axis.text(middle, row, f"SIGKILL, {kill.back_at_s - kill.at_s:.0f} s down", color=MARK, ha="center", va="center")
 
 
 def label_of(record: DemoRecord, name: str) -> str:

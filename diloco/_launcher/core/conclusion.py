@@ -88,7 +88,7 @@ class Conclusion:
         is_behind = tokens is not None and tokens < _LEAST_SHARE_OF_BUDGET * budget
         if is_behind and self._site.is_current and not context.seen.signals:
             text = (
-                f"a shard was away when training ended, so its part of the model has only {tokens:,} of the budget's "
+                f"a shard was down when training ended, so its part of the model has only {tokens:,} of the budget's "
                 f"{budget:,} tokens. Train on with a larger --max-tokens"
             )
             context.fail("shard-behind", text)

@@ -199,7 +199,7 @@ class JoinedSite:
             return
         if self._lost or self._has_final or phase in (Phase.SERVING, Phase.CLOSING):
             return
-        silence = answer if isinstance(answer, Silence) else Silence("no-answer", "one of its shards is away")
+        silence = answer if isinstance(answer, Silence) else Silence("no-answer", "one of its shards is unreachable")
         if self._begun and not was_away:
             code = "no-answer" if silence.code == "other-run" else silence.code
             context.do(Say(f"The syncer does not answer, and this site keeps trying: {reason(silence)}", code))

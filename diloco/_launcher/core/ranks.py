@@ -9,7 +9,7 @@ from diloco._launcher.core.events import Outcome
 
 CUT_SHORT = "was ended before it had closed, so its last steps and its optimizer state may be lost"
 UNDELIVERED = (
-    "has finished while the syncer was away, so the model lacks its last steps. The same command runs it again"
+    "has finished while the syncer was unreachable, so the model lacks its last steps. The same command reruns it"
 )
 LEFT_LOOP = (
     "the script has ended within its loop, so the run cannot tell whether its training is over. Expected the loop to "

@@ -70,6 +70,6 @@ class Safekeeping:
     def _why_outdated(self, steps: Steps) -> str:
         view = self._context.view
         if behind := lacking(steps, self._shards.newest):
-            why = view.storage_error or "the syncer did not stop in order"
+            why = view.storage_error or "the syncer did not shut down cleanly"
             return f"the state lacks {counted(behind, 'merged round')} ({why})"
         return f"no round could end since the storage failed ({view.storage_error})" if view.rounds_wait else ""

@@ -30,7 +30,7 @@ def bytes_per_s(text: str) -> float:
     """Raises ValueError unless the unit says that it is bits, because `MB/s` and a bare number are easily misread."""
     found = re.fullmatch(r"(\d+\.?\d*|\.\d+)\s*([kKmMgGtT]?)((?i:bits?(/s)?)|bps|b/s)", text.strip())
     if not found or not 0 < float(found[1]) < math.inf:
-        raise ValueError(f"expected a rate in bits per second above 0, written as 100Mbit or 2.5Gbit/s; got '{text}'")
+        raise ValueError(f"expected a bandwidth above 0, written as 100Mbit or 2.5Gbit/s; got '{text}'")
     return float(found[1]) * _PREFIXES[found[2].lower()] / 8
 
 

@@ -51,7 +51,7 @@ class Answer:
             who = "Each other site" if len(set(sites[1:])) == 1 else counted(sites[1:].count(site), "site")
             speed = "" if site.speed == 1 else f", {site.speed:g} times this machine's speed"
             late = f"launched {duration(site.late_s)} later (--site late_s=S changes that)"
-            yield f"{who}: {_link(site)}{speed}, {site.rtt_ms:g} ms away, and {late}."
+            yield f"{who}: {_link(site)}{speed}, a round trip of {site.rtt_ms:g} ms, and {late}."
         yield from ["", text_of(self.columns), *self._notes]
 
     def values(self) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from diloco._launcher.planning.plans import Change, Rental
 from diloco._tools.forecast.prediction import Needs
 from diloco._tools.report import cores
 
-_ESTIMATE = "* This is an estimate from small models, at this link and length of the run (docs/reference/forecast.md)."
+_ESTIMATE = "* This is an estimate from small models, for this bandwidth and run length (docs/reference/forecast.md)."
 
 
 class Column(NamedTuple):

@@ -171,4 +171,4 @@ def _lost_orders(options: LaunchOptions) -> list[str]:
     with suppress(OSError):
         ordered = light.stored_state(str(options.state))[2]
     flags = " ".join(f"--setting {name}={value}" for name, value in ordered.items())
-    return [f"Earlier orders of `diloco ctl set` no longer hold. To keep them, launch with {flags}."] if flags else []
+    return [f"Earlier changes by `diloco ctl set` no longer apply. To keep them, launch with {flags}."] if flags else []

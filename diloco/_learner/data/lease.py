@@ -129,7 +129,7 @@ class Lease:
         return spare(count, taken, self._client.dataset["samples"], learner_id, self._others)
 
     def _warn_of_trouble(self) -> None:
-        trouble = self._client.trouble if self._client.is_connected() else "the syncer is away"
+        trouble = self._client.trouble if self._client.is_connected() else "the syncer is unreachable"
         if trouble and not self._warned:
             self._warned = True
             self._client.session.warn(

@@ -46,11 +46,11 @@ class Metrics:
             raise TypeError(f"name: expected a text such as 'eval_loss', got {name!r}")
         check_number("value", value, "the mean")
         if why := self._why_not(name):
-            self._drop(f"the figure {name[:200]!r} is not shown: {why}", once_for=why)
+            self._drop(f"the metric {name[:200]!r} is not shown: {why}", once_for=why)
             return
         number = float(scalar(value) if isinstance(value, Tensor) else value)
         if not math.isfinite(number):
-            self._warn("figure-not-finite", f"the figure {name!r} is {number}", once_for=f"value of {name}")
+            self._warn("figure-not-finite", f"the metric {name!r} is {number}", once_for=f"value of {name}")
         with self._lock:
             waiting = self._waiting.setdefault(name, [])
             waiting.append((name, self.tokens, number))
@@ -105,7 +105,7 @@ class Metrics:
         trouble = ""
         try:
             if why := self._send(batch):
-                self._drop(f"some figures are not shown: {why}", once_for="refused")
+                self._drop(f"some metrics are not shown: {why}", once_for="refused")
         except (OSError, ValueError) as error:  # A key file may have gone.
             trouble = str(error)
         if trouble and last_try:

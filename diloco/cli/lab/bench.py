@@ -228,7 +228,7 @@ def _transport(
 @app.command("exchange")
 @exits("bench exchange", _FAILURES)
 def _exchange(mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: JsonFile = None) -> int:
-    """Measure the rate at which one shard serves 8 learners with keys, for a large and a small fragment. Exits with 1
+    """Measure the throughput of one shard with 8 learners and keys, for a large and a small fragment. Exits with 1
     if a goal is missed.
     """
     from diloco._lab.bench.exchange import MEMORY_COPIES, measure

@@ -44,7 +44,7 @@ def _cluster(
         bool, typer.Option("--shrink", help="Print the smallest scenario found with the same first violation.")
     ] = False,
     floor: Annotated[
-        float, typer.Option(min=0.0, metavar="RATE", help="Fail below this many events per second and core.")
+        float, typer.Option(min=0.0, metavar="N", help="Fail below this many events per second and core.")
     ] = 0.0,
 ) -> int:
     """Simulate learners and a syncer under random faults, and check the invariants after every event."""

@@ -40,7 +40,7 @@ TEST(Orders, AreDoneOnceHoweverOftenTheyCome) {
   EXPECT_EQ(lines(), 2);
   const CtlReply other = give_order(cluster, set({{"outer_lr", "0.9"}}, "a"));
   EXPECT_FALSE(other.done);
-  EXPECT_NE(other.text.find("order 'a' was given before and said something else"), std::string::npos) << other.text;
+  EXPECT_NE(other.text.find("the id 'a' was already used for a different command"), std::string::npos) << other.text;
   EXPECT_EQ(status(cluster)["settings"]["outer_lr"], "0.7");
 }
 

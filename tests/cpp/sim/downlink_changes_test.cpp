@@ -106,7 +106,7 @@ TEST(Changes, OneThatNobodyAskedForIsAViolation) {
   };
   Cluster run(options);
   run.run_until(20.0);
-  EXPECT_GT(lines_with(run, "sent a bad BEGIN: not an image"), 0u);
+  EXPECT_GT(lines_with(run, "sent a bad BEGIN: not a version of the weights"), 0u);
   EXPECT_EQ(run.learner(0)->stats().adoptions, 0u);
 }
 

@@ -363,7 +363,7 @@ TEST(Stay, ItEndsWithItsTimeLimitOrWithoutASyncer) {
   cluster.kill_syncer();
   cluster.run_until(65.0);
   EXPECT_EQ(cluster.learner(1)->stats().state, "closed");
-  EXPECT_TRUE(said(cluster, "have not returned merged: the syncer is away"));
+  EXPECT_TRUE(said(cluster, "have not returned merged: the syncer is unreachable"));
 }
 
 // `idle(learner, step)`: that step has no tokens.

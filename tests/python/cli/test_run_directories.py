@@ -178,7 +178,7 @@ def test_a_stopped_run_exports_rescued_weights_or_the_snapshot_it_went_back_to(r
     [
         ("status .", "no launch has used that directory"),
         ("ctl rum1 pause", "there is no such directory"),
-        ("ctl pause .", "a directory goes before the order"),
+        ("ctl pause .", "a directory goes before it"),
         ("ctl .", "expected set, pause"),
         ("ctl . pause --syncer {}", "leave out one of them"),
     ],

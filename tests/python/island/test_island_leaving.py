@@ -75,7 +75,7 @@ def test_a_delivery_that_fails_is_said(syncer, ranks, cleanup):
     server.wait_merges("a", 1, start=0)
     server.kill()
     os.kill(job.pid(0), signal.SIGTERM)
-    job.wait("warning", where=lambda one: "has all updates: it is away" in one["text"])
+    job.wait("warning", where=lambda one: "has all updates: it is unreachable" in one["text"])
 
 
 def test_sigterm_ends_a_hold_of_lockstep(syncer, ranks, cleanup):

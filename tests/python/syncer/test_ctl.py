@@ -76,7 +76,7 @@ def test_an_order_is_done_once_and_its_id_is_its_own(run):
     diloco.ctl(syncer.endpoint, outer_lr=0.7)
     assert diloco.ctl(syncer.endpoint, outer_lr=0.5, order_id="x") == "outer_lr = 0.5 (was 1)"
     assert syncer.status()["settings"]["outer_lr"] == "0.7"
-    with pytest.raises(ValueError, match="order 'x' was given before and said something else"):
+    with pytest.raises(ValueError, match="the id 'x' was already used for a different command"):
         diloco.ctl(syncer.endpoint, outer_lr=0.9, order_id="x")
     with pytest.raises(TypeError, match="did you mean outer_lr"):
         diloco.ctl(syncer.endpoint, outer_lrr=0.9)
@@ -132,7 +132,7 @@ def test_orders_are_taken_from_loopback_only(run, host, link):
     here, there = host("syncer"), host("other")
     syncer = run.syncer(bind="0.0.0.0:0", insecure=True, place=here)
     address = f"{link(there, here).address(here)}:{syncer.port}"
-    with pytest.raises(ValueError, match="takes orders from its own machine only"):
+    with pytest.raises(ValueError, match="accepts control commands only from its own machine"):
         there.call(lambda: diloco.ctl(address, outer_lr=0.7, timeout_s=30))
     told = here.call(lambda: diloco.ctl(f"127.0.0.1:{syncer.port}", outer_lr=0.5, timeout_s=30))
     assert told == "outer_lr = 0.5 (was 1)"
@@ -144,7 +144,7 @@ def test_from_another_host_orders_need_the_operators_key(run, host, link, tmp_pa
     keys.allow_list.write_text(keys.allow_list.read_text().replace(" boss", " @operator"))
     syncer = run.syncer(bind="0.0.0.0:0", keys=keys, place=here)
     address = f"{link(there, here).address(here)}:{syncer.port}"
-    with pytest.raises(ValueError, match="takes orders from"):
+    with pytest.raises(ValueError, match="accepts control commands only from"):
         there.call(lambda: diloco.ctl(address, outer_lr=0.7, timeout_s=30, **keys.files("a")))
     told = there.call(lambda: diloco.ctl(address, outer_lr=0.5, timeout_s=30, **keys.files("boss")))
     assert told == "outer_lr = 0.5 (was 1)"
@@ -169,7 +169,7 @@ def test_orders_outlive_the_syncer_until_it_is_started_with_another_value(syncer
     first.kill()
     assert at_start(outer_lr=0.9) == at_start(outer_lr=0.9) == ("0.5", "fixed")
     assert at_start(outer_lr=0.9, grace="none") == ("0.5", "none")  # grace_s no longer fits
-    assert at_start("the stored order outer_lr = 0.5 no longer holds", outer_lr=0.7) == ("0.7", "auto")
+    assert at_start("the stored `diloco ctl set outer_lr=0.5` no longer applies", outer_lr=0.7) == ("0.7", "auto")
     assert at_start(outer_lr=0.9) == ("0.9", "auto")
 
 

@@ -278,7 +278,7 @@ def test_a_model_that_is_too_large_for_this_machine_gets_its_forecast(tmp_path):
 def test_a_link_is_given_in_bits():
     assert {bytes_per_s(text) for text in ("100Mbit", " 100 mbit/s", "0.1Gbps", "100 Mb/s")} == {12.5e6}
     for text in ("100", "100MB/s", "100MBps", "0Mbit", "1,5Gbit", "-1Gbit", ""):
-        with pytest.raises(ValueError, match="--link: expected a rate in bits"):
+        with pytest.raises(ValueError, match="--link: expected a bandwidth above 0"):
             layouts(0, text, "", [])
 
 
@@ -299,7 +299,7 @@ def test_sites_are_counted_or_described():
         (0, "speed=0", "speed: expected a number from 0.01"),
         (0, "speed=nan", "speed: expected a number"),
         (0, "count=1.5", "count: expected a whole number"),
-        (0, "up=5", "up: expected a rate in bits"),
+        (0, "up=5", "up: expected a bandwidth above 0"),
         (0, "gpu", "'gpu' is unknown"),
         (5, "count=2", "--sites: expected 3"),
     ],

@@ -424,7 +424,7 @@ def test_contribution_without_a_pull(cluster: Cluster) -> None:
 # What BEGIN may not say when a contribution was asked for: (changes of the body, added to the announced size, words).
 BEGINS: dict[str, tuple[dict[str, Any], int, str]] = {
     "fragment_that_does_not_exist": ({"fragment": 9}, 0, "BEGIN for fragment 9; the plan has 2"),
-    "image": ({"kind": IMAGE}, 0, "a learner may not send images"),
+    "image": ({"kind": IMAGE}, 0, "a learner may not send versions of the weights"),
     "kind_that_does_not_exist": ({"kind": 9}, 0, "kind is 9, at most 6"),
     "no_steps": ({"c_steps": 0}, 0, "contribution of 0 steps"),
     "no_tokens": ({"from": 8, "to": 8}, 0, "over tokens [8, 8)"),

@@ -159,7 +159,7 @@ def test_every_address_takes_both_kinds_and_orders_from_loopback_only(run, here)
     assert order("[::1]", 0.5) == "outer_lr = 0.5 (was 1)"
     assert order("127.0.0.1", 0.25) == "outer_lr = 0.25 (was 0.5)"  # the syncer sees ::ffff:127.0.0.1
     for address in (f"[{OWN}]", "10.9.0.1"):
-        with pytest.raises(ValueError, match="takes orders from its own machine only"):
+        with pytest.raises(ValueError, match="accepts control commands only from its own machine"):
             order(address, 0.7)
 
 

@@ -191,7 +191,7 @@ def test_the_page_follows_a_run_through_a_refusal_a_restart_and_going_back(synce
         until(lambda: browser.texts("#figures h2"))
         assert not browser.texts("#figures svg") and len(browser.texts("#figures section")) == 1
     train(3.0)
-    assert "nearest figures: eval_loss 2.5 at 3,000 tokens" in train(2.5, "good")
+    assert "nearest metrics: eval_loss 2.5 at 3,000 tokens" in train(2.5, "good")
     train(7.0)
     train(9.0, "bad")
     assert running.stop() == 0

@@ -105,7 +105,7 @@ def test_the_loss_curve_leaves_out_a_steep_start_and_says_so(start, syncer, clea
 def test_a_damaged_history_is_kept_and_stops_nothing(syncer, tmp_path):
     (tmp_path / "history.json").write_text('{"history": [1')
     running = recording(syncer, tmp_path)
-    assert "[history-failed]" in running.wait_line("the page starts anew", stream="stderr")
+    assert "[history-failed]" in running.wait_line("the dashboard starts anew", stream="stderr")
     assert running.stop() == 0 and (tmp_path / "history.json.damaged").read_text() == '{"history": [1'
 
 

@@ -121,7 +121,7 @@ void Boundaries::warn_if_holding() {
   log(LogLevel::kWarning, "learner-waits",
       fmt::format("in lockstep, waiting for {}: {}", holding_for(),
                   away != links_.end()
-                      ? fmt::format("the {} is away", links_.name_of(*away))
+                      ? fmt::format("the {} is unreachable", links_.name_of(*away))
                       : fmt::format("other learners have not done their part of it, or fewer than min_quorum = {} are here "
                                     "(`diloco status` says which)",
                                     settings().min_quorum)));

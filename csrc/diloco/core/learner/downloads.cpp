@@ -9,7 +9,7 @@
 namespace diloco::learner_core {
 
 void Downloads::on_begin(ShardLink& link, const Header& header, const Begin& begin) {
-  if (!is_version(begin.kind, settings())) return connections_.broken(link, header.type, "not an image");
+  if (!is_version(begin.kind, settings())) return connections_.broken(link, header.type, "not a version of the weights");
   if (auto followed = link.bulk.follow(header)) return on_transfer(link, *std::move(followed));
   if (has_other_weights(begin)) {
     return connections_.refuse(

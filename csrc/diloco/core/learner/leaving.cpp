@@ -80,13 +80,13 @@ void Leaving::say_unfinished() {
     if (tokens() == 0) return;
     log(LogLevel::kWarning, "work-not-delivered",
         fmt::format("leaving before the {} has all updates: {}; the rest are lost", links_.name_of(*owed),
-                    owed->up() ? "delivery has not ended in time" : "it is away"));
+                    owed->up() ? "delivery has not ended in time" : "it is unreachable"));
     return;
   }
   const auto open = std::ranges::find_if(links_, [](const ShardLink& link) { return !link.settled || !link.settled->empty(); });
   if (!context().stays() || open == links_.end()) return;
   const char* const cut_short = now() < *context().finish_by() ? "the wait was interrupted" : "the time limit is over";
-  const std::string why = open->settled.value_or(open->up() ? cut_short : "the syncer is away");
+  const std::string why = open->settled.value_or(open->up() ? cut_short : "the syncer is unreachable");
   std::uint64_t unmerged = 0;
   for (const auto& fragment : fragments_) unmerged = std::max(unmerged, fragment.ledger.outstanding(tokens()));
   if (unmerged == 0) {

@@ -83,7 +83,7 @@ void Admission::on_hello(const FrameEvent& frame) {
     if (life->tombstoned) return reject(peer, "superseded", life->tombstone);
   } else if (ledger_.retired().bars(header.incarnation)) {
     return reject(peer, "superseded",
-                  fmt::format("this process of learner '{}' was away for so many restarts of others that the run no longer knows which of "
+                  fmt::format("this process of learner '{}' was absent for so many restarts of others that the run no longer knows which of "
                               "its work is merged; start it again",
                               hello->learner_id));
   }

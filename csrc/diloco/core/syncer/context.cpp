@@ -29,7 +29,7 @@ std::uint64_t Context::tokens_of_others(const Session& session) const { return c
 
 void Context::set_inner_scale(const InnerScale& scale) {
   if (!scale.is_valid()) {
-    throw std::logic_error(fmt::format("expected a valid inner scale, got a rate of {} and powers of {} and {}", scale.rate,
+    throw std::logic_error(fmt::format("expected a valid inner scale, got a learning rate factor of {} and powers of {} and {}", scale.rate,
                                        scale.momentum_power, scale.variance_power));
   }
   inner_scale_ = scale;

@@ -19,7 +19,7 @@ CtlReply Figures::answer(const FrameEvent& frame) {
   if (!report) return {false, why};
   const Life* life = ledger_.life_of(frame.header.incarnation);
   if (!life || !may_be(frame.admitted_as, life->learner)) {
-    return {false, "only a learner that has joined this syncer may report figures, with its own key"};
+    return {false, "only a learner that has joined this syncer may report metrics, with its own key"};
   }
   std::set<std::string> left_out;
   for (const Figure& figure : report->figures) {

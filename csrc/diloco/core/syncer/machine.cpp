@@ -300,7 +300,7 @@ void Machine::say_gains() {
   if (settings().outer_optimizer == OuterKind::kAdam) {
     reach = fmt::format("an outer step moves a weight by about outer_lr = {} at most", settings().outer_lr);
   }
-  if (rule::adapts(settings())) reach = "the length of an outer step follows the run, and `diloco status` shows it";
+  if (rule::adapts(settings())) reach = "the outer step size adapts to the run, and `diloco status` shows it";
   log(LogLevel::kInfo,
       fmt::format("preset {}, outer optimizer {}: {}", settings().get("preset"), settings().get("outer_optimizer"), reach));
   for (const auto& warning : outer_warnings(settings())) log(LogLevel::kWarning, "outer-settings", warning);

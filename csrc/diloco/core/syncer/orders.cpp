@@ -49,7 +49,7 @@ void Orders::obey_stored_orders() {
   for (const auto& [name, value] : options().ordered) groups[name.starts_with("grace") ? "grace" : name][name] = value;
   for (const auto& [group, wanted] : groups) {
     const CtlReply reply = obey({"stored " + group, Order::kSet, wanted, {}, 0.0});
-    if (!reply.done) log(LogLevel::kWarning, "order-lapsed", fmt::format("the stored order for {} no longer holds: {}", group, reply.text));
+    if (!reply.done) log(LogLevel::kWarning, "order-lapsed", fmt::format("the stored `diloco ctl set` of {} no longer applies: {}", group, reply.text));
   }
 }
 
@@ -100,7 +100,7 @@ CtlReply Orders::answer(const Ctl& order, const FrameEvent& frame) {
   const auto before = std::ranges::find_if(orders_, [&](const Obeyed& one) { return one.sender == sender && one.order.id == order.id; });
   if (before == orders_.end()) return obey(order, sender);
   if (before->order == order) return before->reply;
-  return {false, fmt::format("order '{}' was given before and said something else; give this one an id of its own", order.id)};
+  return {false, fmt::format("the id '{}' was already used for a different command; give this one another id", order.id)};
 }
 
 // A launcher repeats these until it sees them in the shard's state, so only a change is recorded.
@@ -126,7 +126,7 @@ CtlReply Orders::obey(const Ctl& order, std::string_view sender) {
   if (orders_.size() == kOrdersKept) orders_.pop_front();
   orders_.push_back({std::string(sender), order, reply});
   if (is_repeated) return reply;
-  log(LogLevel::kInfo, fmt::format("order '{}': {}", order.id, reply.text));
+  log(LogLevel::kInfo, fmt::format("command '{}': {}", order.id, reply.text));
   record_order(order, reply.text);
   return reply;
 }
@@ -166,7 +166,7 @@ std::string Orders::carry_out(const Ctl& order) {
     case Order::kFinalise:
       break;  // answer() takes these without looking at their ids
   }
-  throw ConfigError("unknown order");
+  throw ConfigError("unknown command");
 }
 
 // All of them or none. The values that the run began with are remembered: a learner that insists on them may still join.

@@ -59,7 +59,7 @@ std::string refusal_of(Party party, Right right) {
     return fmt::format("expected the operator's key to {}, got that of an invited site; ask the first site to do it", deed);
   }
   return fmt::format(
-      "this syncer takes orders from its own machine only, or with the operator's key; to {}, use that key or run the "
+      "this syncer accepts control commands only from its own machine, or with the operator's key; to {}, use that key or run the "
       "command there, on a loopback address",
       deed);
 }

@@ -50,7 +50,7 @@ void Snapshots::meet_colour(std::uint32_t met) {
 ConstBufferPtr Snapshots::open(PeerId peer, std::uint64_t colour) {
   if (cut_ && cut_->collector) throw NoObject(fmt::format("snapshot {} is still being collected; try again after it", cut_->colour));
   const std::uint64_t wanted = colour != 0 ? colour : std::uint64_t{colour_} + 1;
-  if (wanted > std::numeric_limits<std::uint32_t>::max()) throw NoObject("a learner claims that all colours have been used");
+  if (wanted > std::numeric_limits<std::uint32_t>::max()) throw NoObject("a learner claims that all snapshot ids have been used");
   if (wanted > colour_) {
     colour_ = static_cast<std::uint32_t>(wanted);
     take_cut();

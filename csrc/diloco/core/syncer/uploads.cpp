@@ -21,7 +21,7 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
                                           fragments_.plan().fragments[p].shard, options().shard));
   }
   if (begin.kind != PayloadKind::kContribution && begin.kind != PayloadKind::kAnchor) {
-    return violation(session, "a learner may not send images");
+    return violation(session, "a learner may not send versions of the weights");
   }
   if (!lane.part.empty() && &lane != &session.lanes.front()) return gather(session, lane, header, begin, true);
   if (lane.peers.size() > 1 && lane.uplink.arriving(p, begin.kind)) {  // With a single connection, the reassembly detects this.

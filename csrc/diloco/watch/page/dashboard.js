@@ -204,7 +204,7 @@ function snapshotTable(snapshots) {
       html("td", {}, count(tokens)),
       ...names.map((name) => cell(Object.hasOwn(figures, name) && figures[name]))));
   const head = html("tr", {}, ...["snapshot", unit, ...names].map((text) => html("th", {}, text)));
-  const title = names.length ? `Snapshots, with the nearest figures and the ${unit} at which those were measured` : "Snapshots";
+  const title = names.length ? `Snapshots, with the nearest metrics and the ${unit} at which those were measured` : "Snapshots";
   return [html("h2", {}, html("span", { class: "snapshot" }, "△ "), title), html("table", {}, head, ...rows)];
 }
 

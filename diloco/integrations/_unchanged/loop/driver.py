@@ -338,7 +338,7 @@ class LoopDriver:
             mark_unfinished()  # The first may never have started.
             self._learner.warn(
                 "files-not-kept",
-                "training ends while the site's first learner is away. Unless that one returns, the script's last "
+                "training ends while the site's first learner is down. Unless that one returns, the script's last "
                 f"files are only below {self._script.view}",
             )
         return is_away
