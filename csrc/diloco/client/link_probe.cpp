@@ -53,7 +53,7 @@ class Prober {
   }
 
   // The answers to the PROBEs from number `first` on, of so many bytes in all; false if the syncer refused one of them, and it is time to try again.
-  // Throws when the time is over and fewer than two have come; two tell a rate.
+  // Throws when the time is over and fewer than two have come; two give a bandwidth.
   bool answers(std::uint64_t first, std::uint64_t count, std::uint64_t bytes, std::vector<TimePoint>* came,
                InFrame* last = nullptr) {
     std::uint64_t refused = 0, again_ms = 0, seen = 0;
@@ -118,7 +118,7 @@ class Prober {
         *moved += train.frames * train.bytes;
         whole = answers(first, train.frames, train.frames * train.bytes, &came);
       }
-      // On a busy machine the answers are read in one burst, so the time since the first request bounds the rate too.
+      // On a busy machine the answers are read in one burst, so the time since the first request bounds the bandwidth too.
       const Seconds took = std::max({came.back() - came.front(), (came.back() - began - round_trip_s) / 2, 1e-6});
       best = std::max(best, static_cast<double>((came.size() - 1) * train.bytes) / took);
       if (took >= kLongEnough || came.size() < train.frames) break;

@@ -21,7 +21,7 @@ struct LinkProbe {
   Seconds waited_s = 0.0;          // because the syncer said not now
 };
 
-// Measures the way to the syncer and back over a connection like a learner's. Both rates are what one connection really
+// Measures the way to the syncer and back over a connection like a learner's. Both bandwidths are what one connection really
 // moved, so at least so much can be had. At most 14 MiB each way, at most a second or so each.
 LinkProbe probe_link(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
 

@@ -1,4 +1,5 @@
-// What an operator says to a running syncer: `diloco status` asks, `diloco ctl` gives orders. Blocking; any thread.
+// Sends an operator's requests to a running syncer: the queries of `diloco status` and the commands of `diloco ctl`. The calls block, and
+// work on any thread.
 #pragma once
 
 #include <string>
@@ -21,7 +22,7 @@ std::pair<control::ShardState, std::size_t> query_state(const std::string& endpo
 // Throws as give_order().
 void send_site_message(const std::string& endpoint, const control::SiteMessage& message, Seconds timeout, const KeyFiles& keys = {});
 
-// Gives an order and returns what holds now. Without an id it gets a random one; where no answer came, the same id again does
+// Sends a command and returns what holds now. Without an id it gets a random one; where no answer came, the same id again does
 // nothing twice. Throws as query_status(), and ConfigError with the syncer's reason if it refuses.
 std::string give_order(const std::string& endpoint, Ctl order, Seconds timeout, const KeyFiles& keys = {});
 

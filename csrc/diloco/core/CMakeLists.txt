@@ -17,7 +17,7 @@ diloco_layer(core
     learner/staging.cpp
     learner/token_ledger.cpp
     learner/uploads.cpp
-    lengths.cpp
+    norm_history.cpp
     memory_budget.cpp
     outbox.cpp
     object_desk.cpp
@@ -43,7 +43,7 @@ diloco_layer(core
     syncer/ledger.cpp
     syncer/machine.cpp
     syncer/merging.cpp
-    syncer/orders.cpp
+    syncer/commands.cpp
     syncer/overshoot.cpp
     syncer/pacer.cpp
     syncer/payload_memory.cpp

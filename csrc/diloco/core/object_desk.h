@@ -15,7 +15,7 @@ namespace diloco {
 struct WantedObject {
   std::uint64_t ticket = 0;
   std::string name;            // It may be any bytes.
-  std::uint32_t snapshot = 0;  // the colour of the snapshot that it belongs to, or 0 if a learner asks
+  std::uint32_t snapshot = 0;  // the id of the snapshot that it belongs to, or 0 if a learner asks
 };
 
 // The frames that it returns go back to the syncer.

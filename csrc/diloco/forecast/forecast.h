@@ -1,7 +1,7 @@
 // Forecasts a run that has no faults. The production cores run in simulated time, on links that their connections share, and exchange
 // small stand-ins for the payloads. Nothing is trained or merged, so the cost does not depend on the model's size.
 //
-// Python has each record as a named tuple in diloco._C_light. A rate of 0 is unlimited.
+// Python has each record as a named tuple in diloco._C_light. A bandwidth of 0 is unlimited.
 #pragma once
 
 #include <cstdint>

@@ -58,8 +58,8 @@ void Isotropic::apply(float* values, const MatrixStack& stack, IsoFactors factor
   const std::vector<double> after = row_squares(values, limited, stack.columns);
   for (std::size_t row = 0; row < limited; ++row) {
     float* const own = values + row * stack.columns;
-    const double most = factors.gain * std::sqrt(before[row]), length = std::sqrt(after[row]);
-    if (length > most) kernels::scale(own, static_cast<float>(most / length), own, stack.columns);
+    const double most = factors.gain * std::sqrt(before[row]), norm = std::sqrt(after[row]);
+    if (norm > most) kernels::scale(own, static_cast<float>(most / norm), own, stack.columns);
   }
 }
 

@@ -1,7 +1,7 @@
 // The isotropic merge (IsoLoCo, arXiv 2607.03011): the singular values of a mean pseudo-gradient are replaced by their average.
 //
 // A rational function of the Gram matrix stands in for the SVD. It gives F, which is close to U * transpose(V), and the result is the
-// projection of the matrix on F. So the result is never longer than the matrix, whatever its rank. F is set to zero wherever the
+// projection of the matrix on F. So the result's norm never exceeds the matrix's, whatever its rank. F is set to zero wherever the
 // matrix is zero, so that weights which learners hold fixed, as under a sparsity mask, do not move.
 #pragma once
 

@@ -12,7 +12,7 @@ namespace diloco {
 struct IsoFactors {
   float gain = 1.0F;
   float floor = 0.0F;        // at most the gain
-  bool limits_rows = false;  // to the gain times their length in D
+  bool limits_rows = false;  // to the gain times their norm in D
 };
 
 // The tensors of a fragment that get the isotropic merge.

@@ -27,7 +27,7 @@ bool rounds_can_be_complete(const ClusterOptions& options) {
   });
 }
 
-// Whether every member of some weight brings so many steps that a round of these few may take a shorter outer step.
+// Whether every member of some weight brings so many steps that a round of these few may take a smaller outer step.
 bool is_long(const std::vector<std::pair<LifeBooks*, Copy>>& members, const MergeJob& job, std::size_t learners, const Settings& settings) {
   double heaviest = 0.0, sum = 0.0, squares = 0.0;
   for (const auto& member : job.members) {

@@ -21,7 +21,7 @@ struct GatheredRun {
   std::shared_ptr<const SavedRun> run;  // with the plan for the new number of shards; null if there are no weights
   std::vector<std::string> taken_from;  // other folders than the shard's own
   std::vector<std::string> damage;
-  std::map<std::string, std::string> ordered;  // orders that hold in those folders
+  std::map<std::string, std::string> ordered;  // the values from `diloco ctl set` that apply in those folders
 };
 
 // `own` is what the shard's own folder holds, or null. Without `settings` nothing is checked against them. Throws StorageError if a

@@ -51,7 +51,7 @@ void Offload::count_fallback(const std::string& reason) {
     const std::lock_guard lock(mutex_);
     ++fallbacks_;
     last_reason_ = reason;
-    // Messages of one kind differ in their figures, such as the free memory.
+    // Messages of one kind differ in their numbers, such as the free memory.
     if (!said_.insert(reason.substr(0, reason.find_first_of("0123456789"))).second) return;
   }
   warn_(fmt::format(

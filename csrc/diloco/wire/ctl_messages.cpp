@@ -1,4 +1,4 @@
-// The orders of `diloco ctl` and their replies.
+// The commands of `diloco ctl` and their replies.
 #include "diloco/wire/fields.h"
 
 namespace diloco {

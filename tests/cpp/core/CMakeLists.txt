@@ -13,4 +13,4 @@ target_sources(diloco_core_tests PRIVATE
   probe_turns_test.cpp
   reminder_test.cpp
   session_test.cpp syncer_ledger_test.cpp
-  token_bucket_test.cpp token_ledger_test.cpp usual_norm_test.cpp lengths_test.cpp)
+  token_bucket_test.cpp token_ledger_test.cpp usual_norm_test.cpp norm_history_test.cpp)

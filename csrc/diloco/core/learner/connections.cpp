@@ -77,7 +77,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   }
   link.fragments = welcome->plan.size();
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
-    // The same life of the syncer says what it still holds. Another life will tell with its first version what the
+    // The same syncer process says what it still holds. A restarted one will tell with its first version what the
     // recovered weights contain; until then nothing is known.
     if (!links_.serves(link, p) || header.epoch != link.epoch) continue;
     fragments_[p].ledger.forget_copies([&](const SentImage& image) {
@@ -114,7 +114,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   links_.announce_credit(link, false);
   link.state = ShardLink::State::kLaning;
   link.liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s);
-  beat(link);  // the syncer has waited for a sign of life since it sent the WELCOME, and the bulk connection takes its time
+  beat(link);  // the syncer has waited for a heartbeat since it sent the WELCOME, and the bulk connection takes its time
   link.attempt_deadline = now() + settings().heartbeat_timeout_s;
   for (std::uint16_t lane = 0; lane < link.lanes; ++lane) emit(ConnectChannel{bulk_channel(lane), link.shard});
 }
@@ -323,7 +323,7 @@ std::string Connections::welcome_difference(const ShardLink& link, const Welcome
   for (const auto& other : links_) {
     if (other.session == 0) continue;
     for (const auto& [name, value] : theirs.to_map()) {
-      // An order of `diloco ctl` reaches the shards one by one.
+      // A command of `diloco ctl` reaches the shards one by one.
       if (other.card.ordered.contains(name) || welcome.card.ordered.contains(name) || other.settings.at(name) == value) continue;
       return fmt::format("{} have different settings: {} = {} and {}; {}", names(other), name, other.settings.at(name), value, kDo);
     }

@@ -1,4 +1,4 @@
-// The life of the connections: greeting, signs of life, loss and return. It owns the last WELCOME, and calls no component.
+// Manages the connections: handshakes, heartbeats and reconnecting. It owns the last WELCOME, and calls no component.
 #pragma once
 
 #include <string>

@@ -44,7 +44,7 @@ struct ShardLink {
   std::map<std::string, std::string> settings;  // the same, if there are several shards
   ShardCard card;                               // the same
   TimePoint card_at = 0.0;
-  std::string rule_state;  // the last one that the shard has sent, for its next life
+  std::string rule_state;  // the last one that the shard has sent, for its next incarnation
   Liveness liveness;       // of the control connection
   Heartbeat last_beat;     // It was sent at `beat_at`, and the last STEP at `step_at`.
   TimePoint beat_at = 0.0, step_at = 0.0;

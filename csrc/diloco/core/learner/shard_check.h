@@ -7,7 +7,7 @@
 
 namespace diloco::learner_core {
 
-// What a learner's heartbeats say: the lives of all shards, or nothing unless it is connected to all of several.
+// What a learner's heartbeats say: the incarnations of all shards, or nothing unless it is connected to all of several.
 std::vector<std::uint64_t> siblings_of(LinkTable& links);
 
 // "" or why the connected shards are not of one run: the learners of one of them train with another process than this list has.

@@ -24,8 +24,8 @@ struct Contribution {
   double discount = 1.0;                                 // on its weight, in the round that merges it
   bool given_up = false;                                 // The learner has overwritten this work, so no newer copy will contain it.
   double norm = 0.0;                                     // without buffers
-  double excess = 0.0;                                   // Lengths::excess(), once a round has looked at it
-  std::optional<std::uint32_t> spike_in = std::nullopt;  // Lengths::spike_in(), if it has an excess
+  double excess = 0.0;                                   // NormHistory::excess(), once a round has looked at it
+  std::optional<std::uint32_t> spike_in = std::nullopt;  // NormHistory::spike_in(), if it has an excess
   std::uint64_t put_off_in = 0;                          // the round that left it for the next one, if any
   std::uint64_t bytes() const { return payload ? payload->size() : 0; }
 };

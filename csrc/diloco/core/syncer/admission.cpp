@@ -62,7 +62,7 @@ void Admission::on_hello(const FrameEvent& frame) {
   }
   if (header.incarnation == 0) return reject(peer, "malformed", "HELLO: the incarnation is 0");
   if (sites_.keeps_out(peer, *hello)) return;
-  if (const auto text = orders_.settings_difference(hello->settings); !text.empty()) return reject(peer, "settings", text);
+  if (const auto text = commands_.settings_difference(hello->settings); !text.empty()) return reject(peer, "settings", text);
 
   for (const std::string& codec : {settings().get("wire_dtype"), settings().get("downlink_dtype")}) {
     if (knows(hello->codecs, codec)) continue;
@@ -149,7 +149,7 @@ void Admission::on_lane(const FrameEvent& frame) {
   if (session.control != 0 && session.lanes_bound() == session.lanes.size()) complete_lanes(session);
 }
 
-// Only the answer proves that the holder lives, because other frames may have left before it died. The answer may be queued behind them.
+// Only the answer proves that the holder is alive, because other frames may have left before it died. The answer may be queued behind them.
 void Admission::hear_holder(const Session& session, const Header& header) {
   const auto found = pending_hellos_.find(session.id);
   if (found == pending_hellos_.end()) return;
@@ -234,7 +234,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello, boo
   }
   if (first) fragments_.announce_layout();
   if (lineage_.fenced_by(peer, header.incarnation, hello, growth_.known_fragments(hello, fits))) return;
-  // Another life of the syncer may have used our epoch: a learner we do not know that has seen one is the sign.
+  // An earlier incarnation of the syncer may have used this epoch. An unknown learner that has seen an epoch shows that.
   const bool known = ledger_.life_of(header.incarnation) != nullptr;
   if (epoch() == 0 || hello.highest_epoch > epoch() || (hello.highest_epoch == epoch() && !known)) {
     bump_epoch(hello.highest_epoch + 1);
@@ -247,7 +247,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello, boo
                               "set a seed before you build a model whose frozen tensors are random",
                               name_list(names)));
   }
-  orders_.keep_fixed(hello.settings);
+  commands_.keep_fixed(hello.settings);
   Session& session = open_session(peer, header, hello, fits);
   Account& account = *session.account;
   account.invited = invited;
@@ -335,7 +335,7 @@ void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
 
 ShardCard Admission::card() {
   if (life_ == 0) life_ = options().random() | 1;
-  ShardCard card{life_, context().uptime(), std::numeric_limits<std::uint64_t>::max(), {}, 0.0, orders_.ordered_settings()};
+  ShardCard card{life_, context().uptime(), std::numeric_limits<std::uint64_t>::max(), {}, 0.0, commands_.ordered_settings()};
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     const auto state = fragments_.newest(p);
     if (fragments_.owns(p)) card.outer_steps = std::min(card.outer_steps, state ? state->version.n : 0);

@@ -1,5 +1,5 @@
 // From HELLO to a session with all its connections: who may join, under which name, and with which model. It owns the HELLOs that wait for
-// a taken learner id, and calls Sites, Lineage, Bootstrap, Growth, Orders, the Publisher, the Fitter, Verdicts and PayloadMemory.
+// a taken learner id, and calls Sites, Lineage, Bootstrap, Growth, Commands, the Publisher, the Fitter, Verdicts and PayloadMemory.
 #pragma once
 
 #include <cstdint>
@@ -8,20 +8,20 @@
 #include "diloco/core/syncer/bootstrap.h"
 #include "diloco/core/syncer/fitter.h"
 #include "diloco/core/syncer/growth.h"
-#include "diloco/core/syncer/orders.h"
+#include "diloco/core/syncer/commands.h"
 
 namespace diloco::syncer_core {
 
 class Admission : Component {
  public:
-  Admission(const Component& base, const Sites& sites, Lineage& lineage, Bootstrap& bootstrap, Growth& growth, Orders& orders,
+  Admission(const Component& base, const Sites& sites, Lineage& lineage, Bootstrap& bootstrap, Growth& growth, Commands& commands,
             Publisher& publisher, Fitter& fitter, Verdicts& verdicts, PayloadMemory& memory)
       : Component(base),
         sites_(sites),
         lineage_(lineage),
         bootstrap_(bootstrap),
         growth_(growth),
-        orders_(orders),
+        commands_(commands),
         publisher_(publisher),
         fitter_(fitter),
         verdicts_(verdicts),
@@ -59,7 +59,7 @@ class Admission : Component {
   Lineage& lineage_;
   Bootstrap& bootstrap_;
   Growth& growth_;
-  Orders& orders_;
+  Commands& commands_;
   Publisher& publisher_;
   Fitter& fitter_;
   Verdicts& verdicts_;

@@ -361,7 +361,7 @@ Version Bootstrap::before_this_life(FragmentId p, Version held) const {
   return held.epoch == epoch() ? fragments_[p].origin : held;
 }
 
-// A life without state may have begun from a fresh learner and ended before that gave way. Such weights have the later epoch
+// An incarnation without state may have begun from a fresh learner and ended before that gave way. Such weights have the later epoch
 // and no outer step; beside trained ones they count as none.
 Version Bootstrap::held_by(const Session& session, FragmentId p) const {
   const auto reported = [&](const Session& one) {

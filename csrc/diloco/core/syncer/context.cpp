@@ -67,7 +67,7 @@ void Context::record(nlohmann::json line) {
   emit(Record{line.dump()});
 }
 
-// `colour`: of the snapshot that is held at the end of the event, which all its frames carry.
+// `colour` is the id of the snapshot that is held at the end of the event, which all its frames carry.
 std::vector<SyncerAction> Context::take_actions(std::uint32_t colour) {
   for (SyncerAction& action : actions_) {
     if (auto* out = std::get_if<SendTo>(&action)) out->frame.header.colour = colour;

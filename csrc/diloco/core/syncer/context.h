@@ -39,7 +39,7 @@ class Context {
   // The next learner begins a later epoch than `used` and than the present one.
   void leave_epochs(std::uint64_t used);
 
-  bool paused() const { return paused_; }  // by an order: no round is opened
+  bool paused() const { return paused_; }  // While a command has paused merging, no round opens.
   void set_paused(bool paused) { paused_ = paused; }
   bool has_stopped_early() const { return has_stopped_early_; }  // by a script's decision, which learners are told
   void stop_early() { has_stopped_early_ = true; }
@@ -56,7 +56,7 @@ class Context {
   const InnerScale& inner_scale() const { return inner_scale_; }
   void set_inner_scale(const InnerScale& scale);
   // At most kMaxRuleStateBytes of UTF-8, without control characters other than newline and tab. Learners get it with their next
-  // heartbeat, and bring it to a later life of this shard.
+  // heartbeat, and bring it back if this shard restarts.
   const std::string& rule_state() const { return rule_state_; }
   void set_rule_state(std::string state);
   std::uint64_t rule_state_changes() const { return rule_state_changes_; }

@@ -37,7 +37,7 @@ void Fitter::follow(std::optional<Clock> clock) {
 
 void Fitter::apply_to(MergeJob& job, Round& round) {
   if (!settings().fit) return;
-  plan(std::max(run_.clock, round.clock));  // An order may have set a value since the round opened.
+  plan(std::max(run_.clock, round.clock));  // A command may have set a value since the round opened.
   auto [outer, state] = rule::step(settings(), run_, measure_round(job, round), stored_.state);
   keep(std::move(state));
   job.share = outer.share;

@@ -1,5 +1,5 @@
 // Connects the syncer to rule/rule.h. It gathers the facts, asks the rule, and puts the answers into force: the interval and the
-// downlink's rate in the FragmentTable, each uplink's rate in its session, the inner scale in the Context, and the outer step in the job.
+// downlink's bit rate in the FragmentTable, each uplink's bit rate in its session, the inner scale in the Context, and the outer step in the job.
 // It owns the rule's state, and reads the Pacer and the SyncRate.
 #pragma once
 
@@ -52,7 +52,7 @@ class Fitter : Component {
   rule::StoredState stored_;
   rule::RunFacts run_;  // of the last plan
   std::size_t measured_tensors_ = 0;
-  std::map<FragmentId, double> speeds_;  // the norm of each fragment's last updates per step, at the script's own rate
+  std::map<FragmentId, double> speeds_;  // the norm of each fragment's last updates per step, at the script's own learning rate
   std::map<FragmentId, rule::LastStep> last_steps_;
   std::optional<double> extrapolation_;
   std::map<std::string, std::string> recorded_;

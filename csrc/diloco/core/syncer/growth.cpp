@@ -147,7 +147,7 @@ bool Growth::grow(const std::vector<TensorSpec>& tensors) {
     fragments_.take_model(*before);
     return false;
   }
-  Clock clock = 0;  // of whoever is furthest; an account may be that of a life which has told nothing yet
+  Clock clock = 0;  // It is the largest of all accounts, because a restarted learner may not have reported yet.
   for (const auto& [id, session] : sessions_.all()) clock = std::max(clock, session.pace.clock());
   for (const auto& [incarnation, account] : ledger_.accounts()) clock = std::max(clock, account.clock);
   ledger_.fit_to_plan();

@@ -35,8 +35,8 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
   const bool patient = refuses && settings().mode == Mode::kDecoupled && round.only == 0;
   const std::vector<Contribution*> candidates = note_candidates(round);
   for (Contribution* held : candidates) {
-    held->excess = patient || lengths_.settled(p) ? lengths_.excess(p, held->incarnation) : 0.0;
-    held->spike_in = held->excess > 0.0 ? lengths_.spike_in(p, held->incarnation) : std::nullopt;
+    held->excess = patient || norms_.settled(p) ? norms_.excess(p, held->incarnation) : 0.0;
+    held->spike_in = held->excess > 0.0 ? norms_.spike_in(p, held->incarnation) : std::nullopt;
   }
   // A fault in one fragment spoils the gradients of all others, even where their norms do not show it.
   const auto in_doubt = [this](const Contribution* held) { return holds_an_outlier(ledger_.account(held->incarnation)); };
@@ -61,7 +61,7 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
       round.left_out.insert(held->incarnation);
       refuse(*held);
     } else {
-      lengths_.reject(p, held->incarnation);
+      norms_.reject(p, held->incarnation);
       record_outlier(*held, "merged");
       name(held->learner, finding_of(*held) + ", and it is merged unless you set outliers = refuse");
     }
@@ -69,7 +69,7 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
 
   const std::size_t members = candidates.size() - round.left_out.size();
   if (members == 0) return 0;
-  lengths_.end_round(p);
+  norms_.end_round(p);
   ++closed_;
   return members;
 }
@@ -109,31 +109,31 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
   for (auto& [incarnation, account] : ledger_.accounts()) {
     auto& held = account.mailbox[round.fragment];
     if (!held || (round.only != 0 && incarnation != round.only)) continue;
-    Length length;
+    UpdateNorm update;
     for (std::size_t i = 0; i < segments.size(); ++i) {
-      if (!segments[i].buffer) length.tensors.push_back({held->norms[i], static_cast<double>(segments[i].numel), segments[i].tensor});
+      if (!segments[i].buffer) update.tensors.push_back({held->norms[i], static_cast<double>(segments[i].numel), segments[i].tensor});
     }
-    length.steps = static_cast<double>(held->begin.c_steps);
-    length.from = held->begin.from;
-    length.to = held->begin.to;
-    length.rate = rates_.contains(incarnation) ? rates_.at(incarnation) : 0.0;
-    length.stride = account.scaled_stride();
-    length.rate_scale = account.rate_scale;
-    length.peak_stride = account.peak_stride;
-    lengths_.note(round.fragment, incarnation, std::move(length));
+    update.steps = static_cast<double>(held->begin.c_steps);
+    update.from = held->begin.from;
+    update.to = held->begin.to;
+    update.rate = rates_.contains(incarnation) ? rates_.at(incarnation) : 0.0;
+    update.stride = account.scaled_stride();
+    update.rate_scale = account.rate_scale;
+    update.peak_stride = account.peak_stride;
+    norms_.note(round.fragment, incarnation, std::move(update));
     candidates.push_back(&*held);
   }
   return candidates;
 }
 
-// A batch with rare tokens can make Adam move one tensor many times as far as usual. A wrong rate or other weights show in more.
+// A batch with rare tokens can make Adam move one tensor many times as far as usual. A wrong learning rate or other weights affect more.
 bool Guard::is_burst(const Contribution& contribution) const {
   const auto is_another_outlier = [&](const auto& held) {
     const bool same_spike = held && contribution.spike_in && held->spike_in == contribution.spike_in;
     return held && held->excess > 0.0 && &*held != &contribution && !same_spike;
   };
   return !is_gross(contribution) && std::ranges::none_of(ledger_.account(contribution.incarnation).mailbox, is_another_outlier) &&
-         !lengths_.bursts_beside(contribution.begin.fragment, contribution.incarnation);
+         !norms_.bursts_beside(contribution.begin.fragment, contribution.incarnation);
 }
 
 // The learner drops all its unmerged work, so whatever else has been put off goes too.
@@ -141,8 +141,8 @@ void Guard::refuse(const Contribution& contribution) {
   const std::string finding = finding_of(contribution);
   record_outlier(contribution, "refused");
   name(contribution.learner, finding + ", so it is left out and the learner is put back on the global weights");
-  lengths_.reject(contribution.begin.fragment, contribution.incarnation);
-  lengths_.restart(contribution.incarnation);
+  norms_.reject(contribution.begin.fragment, contribution.incarnation);
+  norms_.restart(contribution.incarnation);
   Account& account = ledger_.account(contribution.incarnation);
   verdicts_.refuse_outlier(account, contribution.begin.fragment, finding);
   for (const auto& held : account.mailbox) {
@@ -152,8 +152,8 @@ void Guard::refuse(const Contribution& contribution) {
 
 void Guard::accept(const Contribution& contribution) {
   const FragmentId p = contribution.begin.fragment;
-  lengths_.accept(p, contribution.incarnation, contribution.excess > 0.0);
-  if (!lengths_.strays(p, contribution.incarnation)) return;
+  norms_.accept(p, contribution.incarnation, contribution.excess > 0.0);
+  if (!norms_.strays(p, contribution.incarnation)) return;
   name(contribution.learner, "for several syncs its updates have been much larger than the others', but they are still merged");
 }
 

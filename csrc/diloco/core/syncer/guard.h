@@ -1,4 +1,4 @@
-// Keeps outliers out of a round that is about to close, and names their learners. It owns the lengths of recent contributions, the
+// Keeps outliers out of a round that is about to close, and names their learners. It owns the norms of recent contributions, the
 // recent losses and the counts of outliers, and calls Verdicts and Leases.
 #pragma once
 
@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "diloco/core/lengths.h"
+#include "diloco/core/norm_history.h"
 #include "diloco/core/syncer/distant_losses.h"
 #include "diloco/core/syncer/leases.h"
 #include "diloco/core/syncer/verdicts.h"
@@ -45,7 +45,7 @@ class Guard : Component {
   Verdicts& verdicts_;
   const Leases& leases_;
   std::map<Incarnation, double> rates_;  // the learning rates of those that were connected at the last review
-  Lengths lengths_{[this](Incarnation learner) { return rates_.contains(learner); }};
+  NormHistory norms_{[this](Incarnation learner) { return rates_.contains(learner); }};
   DistantLosses losses_;
   std::map<std::string, Named> named_;
   std::uint64_t closed_ = 0;  // rounds

@@ -44,7 +44,7 @@ std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint ti
     if (merges_isotropically(settings())) start["iso_version"] = static_cast<int>(IsoVersion::kCurrent);
     for (const auto& [name, value] : fitter_.values()) start["fitted"].push_back(name);
     record(std::move(start));
-    orders_.obey_stored_orders();
+    commands_.apply_stored_commands();
     say_gains();
     if (fragments_.layout()) fragments_.announce_layout();  // that of an earlier life
   }
@@ -79,7 +79,7 @@ TimePoint Machine::next_deadline() const {
   return at;
 }
 
-// False if nothing that rounds go by has changed. Signs of life and the chunks in the middle of a transfer are most of all frames,
+// False if nothing that rounds go by has changed. Heartbeats and the chunks in the middle of a transfer are most of all frames,
 // and so cost the same however many learners there are.
 bool Machine::dispatch(const SyncerEvent& event) {
   if (const auto* frame = std::get_if<FrameEvent>(&event)) {
@@ -127,7 +127,7 @@ void Machine::on_frame(const FrameEvent& frame) {
   if (header.type == MessageType::kSite) return sites_.on_message(frame);
   if (header.type == MessageType::kProbe) return probes_.on_probe(frame);
   if (header.type == MessageType::kObjectRequest) return transfers_.on_request(frame);
-  if (header.type == MessageType::kCtl) return orders_.on_ctl(frame);
+  if (header.type == MessageType::kCtl) return commands_.on_ctl(frame);
   if (header.type == MessageType::kLease) return leases_.on_request(frame);
   if (header.type == MessageType::kHello) return admission_.on_hello(frame);
   if (header.shard != options().shard) {
@@ -174,7 +174,7 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
       if (const auto step = decode_step(frame.payload, &why)) return presence_.on_step(session, *step, header.offset);
       break;
     case MessageType::kHeartbeat:
-      if (own || header.transfer != 0) return;  // On a lane, and as the answer to a probe, it is only a sign of life.
+      if (own || header.transfer != 0) return;  // On a lane, and as the answer to a probe, it only shows that the peer is alive.
       if (const auto beat = decode_heartbeat(frame.payload, &why)) {
         if (presence_.on_heartbeat(session, *beat)) next_tick_ = now();
         if (session.control != 0) guard_.review_loss(session);

@@ -32,7 +32,7 @@ class Machine final : Evictions, public Component {
   TimePoint next_deadline() const;
   std::string status_json() const { return status_.json_text(); }
   void recall_figures(const FigureReport& earlier) { figures_.recall(earlier); }
-  std::map<std::string, std::string> ordered_settings() const { return orders_.ordered_settings(); }
+  std::map<std::string, std::string> ordered_settings() const { return commands_.ordered_settings(); }
   std::string data_records() const { return leases_.stored(); }
   std::uint64_t payload_bytes_held() const { return memory_.usage().held; }
 
@@ -66,13 +66,13 @@ class Machine final : Evictions, public Component {
   Publisher publisher_{*this, pacer_};
   Collector collector_{*this, pacer_, memory_};
   Growth growth_{*this, memory_};
-  Orders orders_{*this, sites_, verdicts_, memory_};
+  Commands commands_{*this, sites_, verdicts_, memory_};
   Presence presence_{*this, publisher_, verdicts_};
   Bootstrap bootstrap_{*this, lineage_, publisher_, verdicts_};
   Uploads uploads_{*this, bootstrap_, buffers_, verdicts_};
   Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, fitter_, rate_, memory_, sites_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
-  Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, orders_, publisher_, fitter_, verdicts_, memory_};
+  Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, commands_, publisher_, fitter_, verdicts_, memory_};
   Status status_{*this,  sites_, lineage_, merging_, bootstrap_, snapshots_, publisher_, verdicts_,
                  pacer_, rate_,  memory_,  uploads_, guard_,     fitter_,    leases_,    figures_};
 

@@ -344,7 +344,7 @@ void Merging::warn_of_same_data(const Round& round) {
     double norm = 0.0;
     for (const double value : round.members[i].norms) norm += value;
     if (norm == 0.0 || round.members[i].norms != round.members[i - 1].norms) continue;
-    // Equal norms prove nothing, because Adam's first step has the same length on any data.
+    // Equal norms prove nothing, because Adam's first step has the same norm on any data.
     if (std::ranges::equal(round.members[i].payload->bytes(), round.members[i - 1].payload->bytes())) {
       same_data_warned_ = true;
       log(LogLevel::kWarning, "same-data",

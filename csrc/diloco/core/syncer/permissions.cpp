@@ -46,9 +46,9 @@ Party party_of(const FrameEvent& frame, const SyncerCoreOptions& syncer) {
   return frame.loopback ? Party::kOperator : Party::kLocalLearner;
 }
 
-Right right_for(const Ctl& order, std::string_view ids) {
-  if (order.order == Order::kStop || order.order == Order::kFinalise) return Right::kEndRun;
-  return order.order == Order::kDrain && !ids.empty() && may_be(ids, order.learner) ? Right::kDrainOwn : Right::kSteer;
+Right right_for(const Ctl& command, std::string_view ids) {
+  if (command.order == Order::kStop || command.order == Order::kFinalise) return Right::kEndRun;
+  return command.order == Order::kDrain && !ids.empty() && may_be(ids, command.learner) ? Right::kDrainOwn : Right::kSteer;
 }
 
 bool may(Party party, Right right) { return permission_for(right).of_party.at(static_cast<std::size_t>(party)); }

@@ -15,7 +15,7 @@ enum class Right : std::uint8_t { kRead, kTrain, kDrainOwn, kConfirm, kDefineDat
 
 Party party_of(const FrameEvent& frame, const SyncerCoreOptions& syncer);
 // `ids` are those of the sender's key.
-Right right_for(const Ctl& order, std::string_view ids);
+Right right_for(const Ctl& command, std::string_view ids);
 bool may(Party party, Right right);
 std::string refusal_of(Party party, Right right);
 

@@ -1,4 +1,4 @@
-// What learners report of themselves, and signs of life in both directions. A session that is silent for too long ends. It owns the
+// What learners report of themselves, and heartbeats in both directions. A session that is silent for too long ends. It owns the
 // PresenceNotes, and calls the Publisher and Verdicts.
 #pragma once
 

@@ -1,6 +1,5 @@
-// PROBE: bytes for bytes, to whoever wants to know what a link carries before it joins (`diloco doctor`), and what a WELCOME says of the
-// run. Bounded (probe_turns.h), and the run goes first: while the syncer has to wait for a learner's sign of life, nobody measures. It owns
-// the turns of those who measure, and calls no component.
+// Answers PROBE, with which `diloco doctor` measures its bandwidth and reads the run's settings without joining. Probes are rate-limited
+// (probe_turns.h), and suspended while a learner's heartbeat is overdue. It owns the turns of the probing peers, and calls no component.
 #pragma once
 
 #include <string>

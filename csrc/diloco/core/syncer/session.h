@@ -50,7 +50,7 @@ struct BulkLane {
   PartMap map(const Layout& layout, const PayloadLayout& payload) const { return {layout, payload, part, owned}; }
 };
 
-// One connection's life of a learner: control and bulk channels.
+// A learner's control and bulk channels, from its handshake until it disconnects.
 struct Session {
   // The handshake sets these.
   SessionId id = 0;

@@ -46,7 +46,7 @@ void Snapshots::meet_colour(std::uint32_t met) {
   if (options().shards > 1) take_cut();
 }
 
-// Who collects from several shards names to the others the colour that the first one gave.
+// A client that collects from several shards passes the first shard's colour to the others.
 ConstBufferPtr Snapshots::open(PeerId peer, std::uint64_t colour) {
   if (cut_ && cut_->collector) throw NoObject(fmt::format("snapshot {} is still being collected; try again after it", cut_->colour));
   const std::uint64_t wanted = colour != 0 ? colour : std::uint64_t{colour_} + 1;

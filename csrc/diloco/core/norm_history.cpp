@@ -1,4 +1,4 @@
-#include "diloco/core/lengths.h"
+#include "diloco/core/norm_history.h"
 
 #include <algorithm>
 #include <cmath>
@@ -12,7 +12,7 @@ constexpr std::size_t kRemembered = 8;  // contributions of a learner to a fragm
 constexpr std::size_t kFresh = 2;       // contributions that are too few to say what is usual
 constexpr double kOutlier = 3.0;        // times the expected norm
 constexpr double kAfterRest = 3.2;      // Adam's (1 - beta1) / sqrt(1 - beta2), times its full speed
-constexpr double kClearlyLonger = 1.3;
+constexpr double kClearlyLarger = 1.3;
 constexpr unsigned kLasting = 3, kSettled = 4;  // rounds
 
 // It takes the upper one of two values in doubt, and is 0 without values.
@@ -26,13 +26,13 @@ double quantile_of(const Range& range, double share, Value value = {}) {
   return *at;
 }
 
-double norm_as(const Length& length, const Length& like) { return length.norm() * length.scale_to(like); }
+double norm_as(const UpdateNorm& update, const UpdateNorm& like) { return update.norm() * update.scale_to(like); }
 
 // Each contribution counts by its steps, or the many short ones from the start of a run would outvote the later ones.
-double median_norm(const std::deque<Length>& lengths, const Length& like) {
+double median_norm(const std::deque<UpdateNorm>& history, const UpdateNorm& like) {
   std::multimap<double, double> steps_by_norm;
   double to_middle = 0.0;
-  for (const Length& one : lengths) {
+  for (const UpdateNorm& one : history) {
     steps_by_norm.emplace(norm_as(one, like), one.steps);
     to_middle += one.steps / 2.0;
   }
@@ -46,50 +46,50 @@ double median_norm(const std::deque<Length>& lengths, const Length& like) {
 // On gradients that are pure noise, an optimizer still moves a weight by about its stride times the root of the steps.
 double resting_below(double stride, double steps) { return 0.2 * stride * std::sqrt(steps); }
 
-bool ends_rest(const Length& length, const Length& earlier) {
+bool ends_rest(const UpdateNorm& update, const UpdateNorm& earlier) {
   double numel = 0.0;
-  for (const Length::Tensor& tensor : earlier.tensors) numel += tensor.numel;
+  for (const UpdateNorm::Tensor& tensor : earlier.tensors) numel += tensor.numel;
   const bool rested = earlier.norm() < resting_below(earlier.stride, earlier.steps) * std::sqrt(numel);
-  return rested && length.norm() > kOutlier * norm_as(earlier, length);
+  return rested && update.norm() > kOutlier * norm_as(earlier, update);
 }
 
 }  // namespace
 
-double Length::norm() const {
+double UpdateNorm::norm() const {
   double squares = 0.0;
   for (const Tensor& tensor : tensors) squares += tensor.norm * tensor.norm;
   return std::sqrt(squares);
 }
 
-double Length::moved(std::size_t tensor) const { return tensors[tensor].norm / std::sqrt(std::max(1.0, tensors[tensor].numel)); }
+double UpdateNorm::moved(std::size_t tensor) const { return tensors[tensor].norm / std::sqrt(std::max(1.0, tensors[tensor].numel)); }
 
 // A norm grows with the steps, at least like their root and at most in proportion. Even one step carries what the codec left behind.
-// The noise of a smaller batch lengthens the steps of SGD.
-double Length::scale_to(const Length& other) const {
+// The noise of a smaller batch increases the norm of SGD's steps.
+double UpdateNorm::scale_to(const UpdateNorm& other) const {
   const double more = other.steps / steps;
   return std::max({more, std::sqrt(more), 0.5}) * std::sqrt(std::max(1.0, tokens_per_step() / other.tokens_per_step())) *
          speed_up_to(other);
 }
 
 // A lower scale does not count, because the learner may have made most of its steps before it got that scale.
-// A schedule may raise the rate at once, and some learner is the first to get there.
-double Length::speed_up_to(const Length& other) const {
+// A schedule may raise the learning rate at once, and some learner is the first to get there.
+double UpdateNorm::speed_up_to(const UpdateNorm& other) const {
   constexpr double kRounding = 1.01;
   const bool is_scheduled = stride > 0.0 && other.stride <= kRounding * peak_stride * other.rate_scale;
   return std::max({1.0, other.rate_scale / rate_scale, is_scheduled ? other.stride / stride : 0.0});
 }
 
 // In a linear warm-up the last norm is up to twice the median. Faster growth does not become usual.
-double Lengths::Track::usual(const Length& like) const {
+double NormHistory::Track::usual(const UpdateNorm& like) const {
   if (accepted.empty()) return 0.0;
   const double median = median_norm(accepted, like);
   return std::clamp(norm_as(accepted.front(), like), median, 2.0 * median);
 }
 
-// A learner that has just lost its company is held to it, unless that may have left in a warm-up. Any other that is alone may have changed
-// on purpose, and nobody can follow it to show that. So it is believed if its rate explains the change or could do so, and if the change
-// returns after a rejection.
-bool Lengths::Track::compares_with(const Track& gone) const {
+// A learner whose peers have just left is still compared with them, unless they may have left during a warm-up. Any other learner that is
+// alone may have changed on purpose, and no peer can confirm that. So its change is accepted if its learning rate explains it or could do
+// so, and if the change returns after a rejection.
+bool NormHistory::Track::compares_with(const Track& gone) const {
   const bool was_warm = gone.accepted.size() >= kFresh && gone.latest.rate <= gone.accepted.back().rate;
   if (had_company && was_warm && gone.absent <= kRemembered) return true;
   if (rejected_to && latest.from >= *rejected_to) return false;
@@ -97,51 +97,51 @@ bool Lengths::Track::compares_with(const Track& gone) const {
   return latest.rate <= 2.0 * std::max(accepted_rate.value_or(0.0), gone.latest.rate);
 }
 
-void Lengths::note(FragmentId p, Incarnation learner, Length length) {
+void NormHistory::note(FragmentId p, Incarnation learner, UpdateNorm update) {
   auto& tracks = fragments_[p].by_learner;
-  const double announced = length.peak_stride;
+  const double announced = update.peak_stride;
   // A run that lost its first learner may have begun anew with another model.
-  if (!tracks.empty() && tracks.begin()->second.latest.tensors.size() != length.tensors.size()) tracks.clear();
-  // A schedule with a wrong top must not excuse itself.
+  if (!tracks.empty() && tracks.begin()->second.latest.tensors.size() != update.tensors.size()) tracks.clear();
+  // A learner's own peak learning rate may be the mistake, so the lowest peak of all learners counts.
   for (const auto& [other, track] : tracks) {
-    if (other != learner) length.peak_stride = std::min(length.peak_stride, track.announced_stride);
+    if (other != learner) update.peak_stride = std::min(update.peak_stride, track.announced_stride);
   }
   Track& own = tracks[learner];
   own.announced_stride = announced;
-  own.latest = std::move(length);
+  own.latest = std::move(update);
   const auto is_company = [&](Incarnation other) { return other != learner && connected_(other); };
   own.had_company = own.had_company || std::ranges::any_of(std::views::keys(tracks), is_company);
 }
 
-double Lengths::excess(FragmentId p, Incarnation learner) const {
+double NormHistory::excess(FragmentId p, Incarnation learner) const {
   const Track& own = fragments_.at(p).by_learner.at(learner);
-  const Length& length = own.latest;
-  // The first steps at a wrong rate must not pass for a warm-up, and so excuse the next ones.
-  const double usual = length.stride > credible_stride(p, own) ? median_norm(own.accepted, length) : own.usual(length);
-  const double norm = length.norm();
+  const UpdateNorm& update = own.latest;
+  // The first steps at a wrong learning rate must not be taken for a warm-up, or the next ones would be accepted.
+  const double usual = update.stride > credible_stride(p, own) ? median_norm(own.accepted, update) : own.usual(update);
+  const double norm = update.norm();
   if (norm <= kOutlier * usual) return 0.0;
 
   const std::vector<const Track*> peers = peers_of(p, own);
-  const auto of_peer = [&](const Track* peer) { return std::max(norm_as(peer->latest, length), peer->usual(length)); };
+  const auto of_peer = [&](const Track* peer) { return std::max(norm_as(peer->latest, update), peer->usual(update)); };
   const double expected = std::max(usual, quantile_of(peers, 0.5, of_peer));
   if (peers.empty() || expected == 0.0 || norm <= kOutlier * expected) return 0.0;
   return beyond_reach(p, learner) > kOutlier * expected ? norm / expected : 0.0;
 }
 
 // Adam divides a gradient by its own size, so the stride bounds a spike, however little the tensor usually moves.
-std::optional<std::uint32_t> Lengths::spike_in(FragmentId p, Incarnation learner) const {
+std::optional<std::uint32_t> NormHistory::spike_in(FragmentId p, Incarnation learner) const {
   constexpr double kMomentumSteps = 10.0;  // Adam's 1 / (1 - beta1)
   const Track& own = fragments_.at(p).by_learner.at(learner);
-  const Length& length = own.latest;
-  if (length.tensors.empty() || length.stride > credible_stride(p, own)) return std::nullopt;
-  const double reach = kAfterRest * length.stride * std::min(length.steps, kMomentumSteps);
-  for (std::size_t i = 0; i < length.tensors.size(); ++i) {
-    if (length.moved(i) > reach) return std::nullopt;
+  const UpdateNorm& update = own.latest;
+  if (update.tensors.empty() || update.stride > credible_stride(p, own)) return std::nullopt;
+  const double reach = kAfterRest * update.stride * std::min(update.steps, kMomentumSteps);
+  for (std::size_t i = 0; i < update.tensors.size(); ++i) {
+    if (update.moved(i) > reach) return std::nullopt;
   }
-  return std::ranges::max(length.tensors, {}, &Length::Tensor::norm).index;
+  return std::ranges::max(update.tensors, {}, &UpdateNorm::Tensor::norm).index;
 }
 
-void Lengths::accept(FragmentId p, Incarnation learner, bool burst) {
+void NormHistory::accept(FragmentId p, Incarnation learner, bool burst) {
   Track& own = fragments_.at(p).by_learner.at(learner);
   own.above = stays_above(p, own) ? own.above + 1 : 0;
   own.accepted.push_front(own.latest);
@@ -152,8 +152,8 @@ void Lengths::accept(FragmentId p, Incarnation learner, bool burst) {
   if (own.accepted.size() > kFresh) own.rejected_to.reset();
 }
 
-void Lengths::reject(FragmentId p, Incarnation learner) {
-  // A survivor whose work is refused ends no round, and would be held to its lost company for ever.
+void NormHistory::reject(FragmentId p, Incarnation learner) {
+  // A survivor whose work is refused ends no round, and would be compared with its former peers for ever.
   for (auto& [other, track] : fragments_.at(p).by_learner) track.absent += connected_(other) ? 0 : 1;
   const std::uint64_t to = fragments_.at(p).by_learner.at(learner).latest.to;
   for (Tracks& tracks : std::views::values(fragments_)) {
@@ -162,7 +162,7 @@ void Lengths::reject(FragmentId p, Incarnation learner) {
   }
 }
 
-void Lengths::end_round(FragmentId p) {
+void NormHistory::end_round(FragmentId p) {
   Tracks& tracks = fragments_[p];
   ++tracks.rounds;
   for (auto& [learner, track] : tracks.by_learner) track.absent = connected_(learner) ? 0 : track.absent + 1;
@@ -173,13 +173,13 @@ void Lengths::end_round(FragmentId p) {
   }
 }
 
-void Lengths::restart(Incarnation learner) {
+void NormHistory::restart(Incarnation learner) {
   for (auto& [p, tracks] : fragments_) {
     if (const auto own = tracks.by_learner.find(learner); own != tracks.by_learner.end()) own->second.accepted.clear();
   }
 }
 
-bool Lengths::bursts_beside(FragmentId p, Incarnation learner) const {
+bool NormHistory::bursts_beside(FragmentId p, Incarnation learner) const {
   const std::optional<std::uint32_t> spike = spike_in(p, learner);
   return std::ranges::any_of(fragments_, [&](const auto& entry) {
     const auto own = entry.second.by_learner.find(learner);
@@ -187,9 +187,9 @@ bool Lengths::bursts_beside(FragmentId p, Incarnation learner) const {
   });
 }
 
-bool Lengths::settled(FragmentId p) const { return fragments_.at(p).rounds >= kSettled; }
+bool NormHistory::settled(FragmentId p) const { return fragments_.at(p).rounds >= kSettled; }
 
-bool Lengths::strays(FragmentId p, Incarnation learner) const {
+bool NormHistory::strays(FragmentId p, Incarnation learner) const {
   if (fragments_.at(p).by_learner.at(learner).above < kLasting) return false;
   const auto lasting = std::ranges::count_if(std::views::values(fragments_), [&](const Tracks& tracks) {
     const auto own = tracks.by_learner.find(learner);
@@ -199,7 +199,7 @@ bool Lengths::strays(FragmentId p, Incarnation learner) const {
 }
 
 // Learners that have left stand in when no other is here.
-std::vector<const Lengths::Track*> Lengths::peers_of(FragmentId p, const Track& own) const {
+std::vector<const NormHistory::Track*> NormHistory::peers_of(FragmentId p, const Track& own) const {
   std::vector<const Track*> here, gone;
   for (const auto& [learner, track] : fragments_.at(p).by_learner) {
     if (&track != &own) (connected_(learner) ? here : gone).push_back(&track);
@@ -210,39 +210,39 @@ std::vector<const Lengths::Track*> Lengths::peers_of(FragmentId p, const Track& 
 
 // It has to begin with a jump, since a learner with another batch or schedule may always have been above the others. The contribution
 // before the last is the measure for that, because the last may hold the first steps of the fault.
-bool Lengths::stays_above(FragmentId p, Track& own) const {
-  const Length& length = own.latest;
-  const double bound = length.norm() / kClearlyLonger;
-  if (own.above == 0 && (own.accepted.size() < kRemembered || norm_as(own.accepted[1], length) >= bound)) return false;
+bool NormHistory::stays_above(FragmentId p, Track& own) const {
+  const UpdateNorm& update = own.latest;
+  const double bound = update.norm() / kClearlyLarger;
+  if (own.above == 0 && (own.accepted.size() < kRemembered || norm_as(own.accepted[1], update) >= bound)) return false;
   const std::vector<const Track*> peers = peers_of(p, own);
   if (own.above == 0) {
-    if (std::ranges::any_of(own.accepted, [&](const Length& one) { return ends_rest(length, one); })) return false;
-    const auto before = [&](const Track* one) { return one->accepted.size() < kRemembered ? 0.0 : norm_as(one->accepted[1], length); };
+    if (std::ranges::any_of(own.accepted, [&](const UpdateNorm& one) { return ends_rest(update, one); })) return false;
+    const auto before = [&](const Track* one) { return one->accepted.size() < kRemembered ? 0.0 : norm_as(one->accepted[1], update); };
     const double others_before = quantile_of(peers, 0.5, before);
     if (others_before == 0.0) return false;
     own.lead = std::max(1.0, before(&own) / others_before);
   }
-  const double others = quantile_of(peers, 0.5, [&](const Track* peer) { return norm_as(peer->latest, length); });
+  const double others = quantile_of(peers, 0.5, [&](const Track* peer) { return norm_as(peer->latest, update); });
   return others > 0.0 && own.lead * others < bound;
 }
 
 // For each tensor, a quantile of how far it moved in the accepted contributions. Until there are any, the others' newest stand in.
-std::vector<double> Lengths::movement(const Tracks& tracks, Incarnation judged, const Length& like, double share) {
-  std::vector<const Length*> all, newest;
+std::vector<double> NormHistory::movement(const Tracks& tracks, Incarnation judged, const UpdateNorm& like, double share) {
+  std::vector<const UpdateNorm*> all, newest;
   for (const auto& [learner, track] : tracks.by_learner) {
-    for (const Length& one : track.accepted) all.push_back(&one);
+    for (const UpdateNorm& one : track.accepted) all.push_back(&one);
     if (learner != judged) newest.push_back(&track.latest);
   }
   if (all.empty()) all = newest;
   std::vector<double> moved(all.empty() ? 0 : all.front()->tensors.size());
   for (std::size_t i = 0; i < moved.size(); ++i) {
-    moved[i] = quantile_of(all, share, [&](const Length* one) { return one->scale_to(like) * one->moved(i); });
+    moved[i] = quantile_of(all, share, [&](const UpdateNorm* one) { return one->scale_to(like) * one->moved(i); });
   }
   return moved;
 }
 
-// A wrong rate must not excuse itself.
-double Lengths::credible_stride(FragmentId p, const Track& own) const {
+// A learner's own learning rate may be the mistake, so it cannot justify a large norm.
+double NormHistory::credible_stride(FragmentId p, const Track& own) const {
   const auto stride_of = [&](const Track* peer) { return peer->latest.stride * peer->latest.speed_up_to(own.latest); };
   const double of_others = quantile_of(peers_of(p, own), 0.5, stride_of);
   return own.latest.stride <= 2.0 * of_others ? own.latest.stride : of_others;
@@ -250,30 +250,30 @@ double Lengths::credible_stride(FragmentId p, const Track& own) const {
 
 // Only a tensor that has moved steadily can be judged by its past. Any other may have moved as far as the optimizer reaches. This is
 // the norm without those that stayed within that reach.
-double Lengths::beyond_reach(FragmentId p, Incarnation learner) const {
+double NormHistory::beyond_reach(FragmentId p, Incarnation learner) const {
   constexpr double kFullSpeed = 6.0, kResting = 0.3;  // times the movement of the model's busy tensors
   constexpr double kTiny = 32.0;                      // the norm of fewer elements is mostly chance
   const Tracks& tracks = fragments_.at(p);
   const Track& own = tracks.by_learner.at(learner);
-  Length length = own.latest;
+  UpdateNorm update = own.latest;
 
   std::vector<double> of_all;
   for (const Tracks& each : std::views::values(fragments_)) {
-    std::ranges::copy(movement(each, learner, length, 0.5), std::back_inserter(of_all));
+    std::ranges::copy(movement(each, learner, update, 0.5), std::back_inserter(of_all));
   }
   const double busy = quantile_of(of_all, 0.9);
   const double stride = credible_stride(p, own);
 
-  const std::vector<double> often = movement(tracks, learner, length, 0.25);
+  const std::vector<double> often = movement(tracks, learner, update, 0.25);
   for (std::size_t i = 0; i < often.size(); ++i) {
-    const auto rested = [i](const Length& one) { return one.moved(i) < resting_below(one.stride, one.steps); };
-    const bool erratic = length.tensors[i].numel < kTiny || often[i] < std::max(kResting * busy, resting_below(stride, length.steps)) ||
+    const auto rested = [i](const UpdateNorm& one) { return one.moved(i) < resting_below(one.stride, one.steps); };
+    const bool erratic = update.tensors[i].numel < kTiny || often[i] < std::max(kResting * busy, resting_below(stride, update.steps)) ||
                          std::ranges::any_of(own.accepted, rested);
     if (!erratic && own.accepted.size() >= kFresh) continue;
-    const double reach = std::max(stride * length.steps, kFullSpeed * std::max(busy, often[i])) * (erratic ? kAfterRest : 1.0);
-    if (length.moved(i) <= reach) length.tensors[i].norm = 0.0;
+    const double reach = std::max(stride * update.steps, kFullSpeed * std::max(busy, often[i])) * (erratic ? kAfterRest : 1.0);
+    if (update.moved(i) <= reach) update.tensors[i].norm = 0.0;
   }
-  return length.norm();
+  return update.norm();
 }
 
 }  // namespace diloco

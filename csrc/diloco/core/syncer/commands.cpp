@@ -1,4 +1,4 @@
-#include "diloco/core/syncer/orders.h"
+#include "diloco/core/syncer/commands.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -14,7 +14,7 @@ namespace diloco::syncer_core {
 
 namespace {
 
-constexpr std::size_t kOrdersKept = 256;  // an order that is repeated later is a new one
+constexpr std::size_t kCommandsKept = 256;  // A command that is repeated after more than these counts as a new one.
 
 void check_live(const std::string& name) {
   std::vector<std::string> live;
@@ -30,45 +30,45 @@ void check_live(const std::string& name) {
 
 }  // namespace
 
-void Orders::on_ctl(const FrameEvent& frame) {
+void Commands::on_ctl(const FrameEvent& frame) {
   std::string why;
-  const auto order = decode_ctl(frame.payload, &why);
+  const auto command = decode_ctl(frame.payload, &why);
   const Party party = party_of(frame, options());
-  const bool allowed = order && may(party, right_for(*order, frame.admitted_as));
-  if (order && !allowed) why = refusal_of(party, right_for(*order, frame.admitted_as));
-  const CtlReply reply = allowed ? answer(*order, frame) : CtlReply{false, why};
+  const bool allowed = command && may(party, right_for(*command, frame.admitted_as));
+  if (command && !allowed) why = refusal_of(party, right_for(*command, frame.admitted_as));
+  const CtlReply reply = allowed ? answer(*command, frame) : CtlReply{false, why};
   // A launcher's drain may arrive just after the learner has left. Only its sender needs to know that.
-  const bool drains = allowed && order->order == Order::kDrain;
+  const bool drains = allowed && command->order == Order::kDrain;
   if (!reply.done && !drains) log(LogLevel::kWarning, "order-refused", "refused a control command: " + reply.text);
   send(frame.peer, MessageType::kCtlReply, nullptr, encode(reply));
 }
 
 // A learning rate that was lowered to save a run must not come back because the syncer was restarted.
-void Orders::obey_stored_orders() {
+void Commands::apply_stored_commands() {
   std::map<std::string, std::map<std::string, std::string>> groups;  // one that no longer fits takes no other along
   for (const auto& [name, value] : options().ordered) groups[name.starts_with("grace") ? "grace" : name][name] = value;
   for (const auto& [group, wanted] : groups) {
-    const CtlReply reply = obey({"stored " + group, Order::kSet, wanted, {}, 0.0});
+    const CtlReply reply = execute({"stored " + group, Order::kSet, wanted, {}, 0.0});
     if (!reply.done) log(LogLevel::kWarning, "order-lapsed", fmt::format("the stored `diloco ctl set` of {} no longer applies: {}", group, reply.text));
   }
 }
 
-// Those that orders have changed, as they are now.
-std::map<std::string, std::string> Orders::ordered_settings() const {
+// Returns the current values of the settings that commands have changed.
+std::map<std::string, std::string> Commands::ordered_settings() const {
   std::map<std::string, std::string> ordered;
   for (const auto& [name, at_first] : began_with_) {
     if (settings().get(name) != at_first || ended_fit_.contains(name)) ordered[name] = settings().get(name);
   }
-  if (!settings().measures_grace()) ordered.erase("grace_gamma");  // nothing reads it, so no order may name it
+  if (!settings().measures_grace()) ordered.erase("grace_gamma");  // nothing reads it, so no command may name it
   return ordered;
 }
 
-std::string Orders::settings_difference(const std::map<std::string, std::string>& wanted) const {
+std::string Commands::settings_difference(const std::map<std::string, std::string>& wanted) const {
   for (const auto& [name, value] : wanted) {
     try {
       Settings copy = settings();
       copy.set(name, value);
-      const auto began = began_with_.find(name);  // an order since then is nothing a learner could know of
+      const auto began = began_with_.find(name);  // A learner cannot know of a command since then.
       if (copy.get(name) != settings().get(name) && (began == began_with_.end() || copy.get(name) != began->second)) {
         return fmt::format(
             "setting '{}': this learner asks for {}, the run has {}; settings live on the syncer, so "
@@ -83,7 +83,7 @@ std::string Orders::settings_difference(const std::map<std::string, std::string>
 }
 
 // What a learner insists on is as fixed as what the syncer was given.
-void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
+void Commands::keep_fixed(const std::map<std::string, std::string>& wanted) {
   Settings next = settings();
   for (const auto& [name, value] : wanted) {
     const bool fixes_others = name == "iso_floor" || name == "wire_dtype" || name == "downlink_dtype";
@@ -92,59 +92,59 @@ void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
   context().exchange_settings(std::move(next));
 }
 
-CtlReply Orders::answer(const Ctl& order, const FrameEvent& frame) {
+CtlReply Commands::answer(const Ctl& command, const FrameEvent& frame) {
   const Party party = party_of(frame, options());
-  const Right right = right_for(order, frame.admitted_as);
-  if (right == Right::kEndRun) return announce(order);
+  const Right right = right_for(command, frame.admitted_as);
+  if (right == Right::kEndRun) return announce(command);
   const std::string_view sender = party == Party::kOperator ? std::string_view() : frame.admitted_as;
-  const auto before = std::ranges::find_if(orders_, [&](const Obeyed& one) { return one.sender == sender && one.order.id == order.id; });
-  if (before == orders_.end()) return obey(order, sender);
-  if (before->order == order) return before->reply;
-  return {false, fmt::format("the id '{}' was already used for a different command; give this one another id", order.id)};
+  const auto before = std::ranges::find_if(commands_, [&](const Executed& one) { return one.sender == sender && one.command.id == command.id; });
+  if (before == commands_.end()) return execute(command, sender);
+  if (before->command == command) return before->reply;
+  return {false, fmt::format("the id '{}' was already used for a different command; give this one another id", command.id)};
 }
 
 // A launcher repeats these until it sees them in the shard's state, so only a change is recorded.
-CtlReply Orders::announce(const Ctl& order) {
-  const bool final = order.order == Order::kFinalise;
+CtlReply Commands::announce(const Ctl& command) {
+  const bool final = command.order == Order::kFinalise;
   const std::string text = final ? "merging is paused, and the weights are final once no round is open" : "all sites are asked to stop";
   if (final) context().set_paused(true);
-  if (sites_.announce(order.order)) record_order(order, text);
+  if (sites_.announce(command.order)) record_command(command, text);
   return {true, text};
 }
 
-CtlReply Orders::obey(const Ctl& order, std::string_view sender) {
+CtlReply Commands::execute(const Ctl& command, std::string_view sender) {
   // A launcher repeats a drain until the learner has left.
-  const auto drained = drained_.find(order.learner);
-  const bool is_repeated = order.order == Order::kDrain && drained != drained_.end() && sessions_.find_live(drained->second);
+  const auto drained = drained_.find(command.learner);
+  const bool is_repeated = command.order == Order::kDrain && drained != drained_.end() && sessions_.find_live(drained->second);
   CtlReply reply;
   try {
-    reply.text = carry_out(order);
+    reply.text = carry_out(command);
     reply.done = true;
   } catch (const ConfigError& error) {
     return {false, error.what()};
   }
-  if (orders_.size() == kOrdersKept) orders_.pop_front();
-  orders_.push_back({std::string(sender), order, reply});
+  if (commands_.size() == kCommandsKept) commands_.pop_front();
+  commands_.push_back({std::string(sender), command, reply});
   if (is_repeated) return reply;
-  log(LogLevel::kInfo, fmt::format("command '{}': {}", order.id, reply.text));
-  record_order(order, reply.text);
+  log(LogLevel::kInfo, fmt::format("command '{}': {}", command.id, reply.text));
+  record_command(command, reply.text);
   return reply;
 }
 
-void Orders::record_order(const Ctl& order, const std::string& text) {
+void Commands::record_command(const Ctl& command, const std::string& text) {
   record(nlohmann::json{{"event", "ctl"},
-                        {"id", order.id},
-                        {"order", order_name(order.order)},
-                        {"settings", order.settings},
-                        {"learner", order.learner},
+                        {"id", command.id},
+                        {"order", order_name(command.order)},
+                        {"settings", command.settings},
+                        {"learner", command.learner},
                         {"text", text}});
 }
 
 // What holds now, as a sentence. Throws ConfigError, and then nothing has changed.
-std::string Orders::carry_out(const Ctl& order) {
-  switch (order.order) {
+std::string Commands::carry_out(const Ctl& command) {
+  switch (command.order) {
     case Order::kSet:
-      return change_settings(order.settings);
+      return change_settings(command.settings);
     case Order::kPause:
       context().set_paused(true);
       return fmt::format("merging is paused: no round is opened; {} that are open end first, learners keep training{}", rounds_.size(),
@@ -155,12 +155,12 @@ std::string Orders::carry_out(const Ctl& order) {
       for (auto& slot : fragments_) slot.opened_at = 0;  // how long it was says nothing about the network
       return "merging has resumed";
     case Order::kDrain:
-      return drain(order.learner, order.within_s);
+      return drain(command.learner, command.within_s);
     case Order::kReadmit: {
-      if (!verdicts_.readmit(order.learner)) {
-        throw ConfigError(fmt::format("no learner named '{}' is locked out; `diloco status` has the list", order.learner));
+      if (!verdicts_.readmit(command.learner)) {
+        throw ConfigError(fmt::format("no learner named '{}' is locked out; `diloco status` has the list", command.learner));
       }
-      return fmt::format("learner '{}' may join again", order.learner);
+      return fmt::format("learner '{}' may join again", command.learner);
     }
     case Order::kStop:
     case Order::kFinalise:
@@ -170,10 +170,10 @@ std::string Orders::carry_out(const Ctl& order) {
 }
 
 // All of them or none. The values that the run began with are remembered: a learner that insists on them may still join.
-std::string Orders::change_settings(const std::map<std::string, std::string>& wanted) {
+std::string Commands::change_settings(const std::map<std::string, std::string>& wanted) {
   if (wanted.empty()) throw ConfigError("no setting was named; expected NAME=VALUE");
   Settings next = settings();
-  next.given.clear();  // what is left over from the start and no longer read is no mistake of this order
+  next.given.clear();  // what is left over from the start and no longer read is no mistake of this command
   for (const auto& [name, value] : wanted) {
     check_live(name);
     next.set(name, value);
@@ -205,7 +205,7 @@ std::string Orders::change_settings(const std::map<std::string, std::string>& wa
   return fmt::format("{}", fmt::join(changes, ", "));
 }
 
-std::string Orders::drain(const std::string& learner, Seconds within_s) {
+std::string Commands::drain(const std::string& learner, Seconds within_s) {
   constexpr Seconds kWhileProgressingS = 999'999;  // as in diloco/_base/patience.py
   for (Session& session : sessions_.live()) {
     if (session.account->learner != learner) continue;
