@@ -9,7 +9,7 @@ survive SIGKILL).
 
 For every (incarnation, fragment), the intervals of tokens that were merged (event log) and discarded (ledger file)
 must be pairwise disjoint, lie inside [0, tokens) and leave no hole but the tail, which is `outstanding` while the
-incarnation lives or was closed, and `lost` once it is dead. A merge does not count if a restarted syncer went on from
+incarnation is alive or was closed, and `lost` once it is dead. A merge does not count if a restarted syncer went on from
 an older version of the fragment (`recover`): those tokens are `lost`. A hole is also explained where the learner
 declared the work sent and given up locally: `in_flight` while the syncer may still merge it, `lost` once the learner is
 gone. Tokens from before a fragment's tensors were added to the model are `absent`: they do not count as processed
@@ -307,7 +307,7 @@ def version_of(event: Event, key: str = "version") -> Version:
 
 
 @dataclass
-class SyncerLife:
+class SyncerProcess:
     """Records what one process of a shard began with, and which incarnations joined it."""
 
     recoveries: dict[int, Event] = field(default_factory=dict)  # by fragment
@@ -326,7 +326,7 @@ class Lineage:
     The versions form a tree, in which each incarnation of the syncer begins a branch at some version.
     """
 
-    def __init__(self, origins: dict[int, tuple[Version, SyncerLife]], snapshots: set[tuple[int, Version]]) -> None:
+    def __init__(self, origins: dict[int, tuple[Version, SyncerProcess]], snapshots: set[tuple[int, Version]]) -> None:
         """Builds the tree from the `origins` by epoch. Branch 0 has the merges before the first of them."""
         self._epochs = sorted(origins)
         self._origins = [origins[epoch][0] for epoch in self._epochs]
@@ -334,14 +334,14 @@ class Lineage:
         self._abandoned: dict[int, Version] = {}
         # A crash just after a snapshot also returns to its versions. But no learner outlives going back, and one that
         # outlives a crash may send the same work again.
-        lives = [origins[epoch][1] for epoch in self._epochs]
-        last_seen = {incarnation: at for at, life in enumerate(lives) for incarnation in life.joined}
+        processes = [origins[epoch][1] for epoch in self._epochs]
+        last_seen = {incarnation: at for at, process in enumerate(processes) for incarnation in process.joined}
         outlived_until = -1
-        for at, life in enumerate(lives):
-            if outlived_until < at and life.began_from(snapshots):
+        for at, process in enumerate(processes):
+            if outlived_until < at and process.began_from(snapshots):
                 for branch, last in self._ancestry(at):
                     self._abandoned[branch] = max(last, self._abandoned.get(branch, last))
-            outlived_until = max([outlived_until, *(last_seen[incarnation] for incarnation in life.joined)])
+            outlived_until = max([outlived_until, *(last_seen[incarnation] for incarnation in process.joined)])
 
     def fate(self, version: Version) -> str:
         branch = bisect_right(self._epochs, version[0])
@@ -366,24 +366,24 @@ class History:
         self.joined: dict[str, int] = {}  # the incarnations, numbered in the order in which they joined
         self._newest: dict[str, str] = {}  # by learner: its incarnation
         self._left: set[str] = set()
-        origins: dict[int, dict[int, tuple[Version, SyncerLife]]] = defaultdict(dict)
+        origins: dict[int, dict[int, tuple[Version, SyncerProcess]]] = defaultdict(dict)
         snapshots: set[tuple[int, Version]] = set()
-        life, starts = SyncerLife(), {}
+        process, starts = SyncerProcess(), {}
         for event in events:
             kind = event["event"]
             if kind == "start":
-                life, starts[str(event.get("shard"))] = SyncerLife(), event
+                process, starts[str(event.get("shard"))] = SyncerProcess(), event
             elif kind == "plan":
                 self.fragments = len(event["fragments"])
             elif kind == "snapshot":
                 snapshots.update((fragment, (epoch, n)) for fragment, (epoch, n) in enumerate(event["versions"]))
             elif kind == "recover":  # The last beginning in an epoch counts.
-                life.recoveries[event["fragment"]] = event
-                origins[event["fragment"]][version_of(event)[0]] = version_of(event, "from_version"), life
+                process.recoveries[event["fragment"]] = event
+                origins[event["fragment"]][version_of(event)[0]] = version_of(event, "from_version"), process
             elif kind == "init" and event.get("from") != "recovered":
-                origins[event["fragment"]][version_of(event)[0]] = (0, 0), life
+                origins[event["fragment"]][version_of(event)[0]] = (0, 0), process
             elif kind == "join":
-                life.joined.add(event["incarnation"])
+                process.joined.add(event["incarnation"])
                 self._join(event["learner"], event["incarnation"])
             elif kind == "leave":
                 self._left.add(event["incarnation"])
@@ -610,11 +610,11 @@ def report_of(events: Iterable[Event], history: History, ledgers: list[LedgerFil
         discarded.update(one["discarded"])
         learners.setdefault(ledger.learner, {"incarnations": []})["incarnations"].append(one)
     for one_learner in learners.values():
-        lives = one_learner["incarnations"]
-        lives.sort(key=lambda life: history.joined.get(life["incarnation"], len(history.joined)))
-        processed = sum(life["processed"] for life in lives)
-        one_learner["merged_fraction"] = sum(life["merged"] for life in lives) / processed if processed else 0.0
-        one_learner["fragments_merged"] = len({f for life in lives for f in life["fragments_merged"]})
+        rows = one_learner["incarnations"]
+        rows.sort(key=lambda row: history.joined.get(row["incarnation"], len(history.joined)))
+        processed = sum(row["processed"] for row in rows)
+        one_learner["merged_fraction"] = sum(row["merged"] for row in rows) / processed if processed else 0.0
+        one_learner["fragments_merged"] = len({f for row in rows for f in row["fragments_merged"]})
     accounted = total["merged"] + total["outstanding"] + total["in_flight"] + sum(discarded.values())
     if not errors.count and accounted != total["processed"]:
         errors.add(f"{accounted} tokens accounted for, {total['processed']} processed")
@@ -655,7 +655,7 @@ def render(report: dict[str, Any]) -> str:
     ledger = report["ledger"]
     lines = [f"ERROR {error}" for error in report["errors"]] + [f"note: {note}" for note in report["notes"]]
     for name, one in sorted(report["learners"].items()):
-        states = ", ".join(f"{life['tokens']} tokens ({life['state']})" for life in one["incarnations"])
+        states = ", ".join(f"{row['tokens']} tokens ({row['state']})" for row in one["incarnations"])
         lines.append(f"learner {name}: {states}; {one['merged_fraction']:.1%} merged")
     processed = ledger["processed"] or 1
     lines.append(f"{report['rounds']} rounds; {ledger['processed']} tokens summed over {report['fragments']} fragments")

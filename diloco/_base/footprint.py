@@ -1,6 +1,6 @@
 """What a launched run needs of host memory and disk, in bytes per parameter, with Adam and `preset = auto`.
 
-The doctor, the launcher, the pods' requests and the sizing guide use these figures. `diloco bench footprint` checks
+The doctor, the launcher, the pods' requests and the sizing guide use these numbers. `diloco bench footprint` checks
 those of a learner, a finished run and a snapshot.
 """
 

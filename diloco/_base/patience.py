@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-# It stands for a time limit that nobody has set, and passes unchanged through orders and between ranks.
+# It stands for a time limit that nobody has set, and passes unchanged through commands and between ranks.
 WHILE_PROGRESSING_S = 999_999
 RECOVERY_S = 30.0  # for a syncer or a donor that makes no progress
 PAUSE_S = 600.0  # for which a script may evaluate or write a checkpoint between two steps

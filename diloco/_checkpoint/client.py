@@ -12,7 +12,7 @@ from diloco._base.light import light
 from diloco._base.patience import Patience
 from diloco._base.safetensors import DTYPES
 
-_SLICE_S = 0.2  # between two looks at Ctrl-C, and between two signs of life
+_SLICE_S = 0.2  # between two looks at Ctrl-C, and between two heartbeats
 _RECONNECT_S = 15.0
 _MOST_OPEN_WRITES = 3  # The syncer holds less than 4 MiB of requests for a client.
 

@@ -1,4 +1,4 @@
-"""diloco.snapshot(): collects a coloured cut of a running system into a folder."""
+"""diloco.snapshot(): collects a consistent snapshot of a running system into a folder."""
 
 from __future__ import annotations
 

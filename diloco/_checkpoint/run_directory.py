@@ -174,13 +174,13 @@ class RunDirectory:
         return self.path / "result.json"
 
     @property
-    def page(self) -> Path:
+    def dashboard(self) -> Path:
         """The folder of history.json and report.html while a launch runs, since a script may write to both names."""
         return self.path / ".page"
 
-    def of_page(self, name: str) -> Path:
+    def of_dashboard(self, name: str) -> Path:
         """Returns where one of these two files is at present."""
-        return (self.page if (self.page / name).exists() else self.path) / name
+        return (self.dashboard if (self.dashboard / name).exists() else self.path) / name
 
     @property
     def command_file(self) -> Path:

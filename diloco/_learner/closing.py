@@ -1,4 +1,4 @@
-"""How a learner leaves its run: at close(), when it is sent away, and when its process ends."""
+"""How a learner leaves its run: at close(), when it is drained, and when its process ends."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Closing:
     def __init__(self, context: LearnerContext, loads: LateLoads) -> None:
         self._context, self._loads = context, loads
         self._session, self._replica = context.session, context.replica
-        self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
+        self._leave_within_s: float | None = None  # it is being drained, or this rank has asked the others to finish
         self._waited_s = 0.0  # in the native learner, while finishing
         self._has_stalled = False  # whether a delivery has been given up
         self._is_merged = False  # whether all ranks have found their work merged at the last delivery
@@ -110,7 +110,7 @@ class Closing:
         return spent
 
     def leave(self, within_s: float) -> None:
-        """Closes a learner that is sent away. It delivers its work, and does not wait for the merge."""
+        """Closes a learner that is drained. It delivers its work, and does not wait for the merge."""
         self._leave_within_s = self._leave_within_s or within_s
         self.close(within_s, finish=True)
 

@@ -278,7 +278,7 @@ class Runtime:
         session.readers.after_step()
 
     def _needs_early_report(self) -> bool:
-        """The preset's early phase needs the rate of every step. Otherwise the powers of two show a warm-up begin."""
+        """The preset's early phase needs every step's learning rate. Otherwise the powers of two show a warm-up."""
         session, steps = self.session, self.session.progress.steps
         return (
             steps <= light.EARLY_STEPS

@@ -38,7 +38,7 @@ def _is_new_or_away(session: Session) -> bool:
 
 
 def _rates_of(optimizer: Optimizer | None) -> list[tuple[bool, Any]]:
-    """Returns for each group whether it has a scheduler, and its rate."""
+    """Returns for each group whether it has a scheduler, and its learning rate."""
     return [("initial_lr" in group, group.get("lr")) for group in (optimizer.param_groups if optimizer else ())]
 
 
@@ -77,7 +77,7 @@ class StartingOver:
     def __init__(self, session: Session, state: State) -> None:
         self._session, self._state = session, state
         self.tokens = 0  # of earlier incarnations, or 0 without a suspicion
-        self._at_reading: list[tuple[bool, Any]] = []  # the groups' rates when the script last read the progress
+        self._at_reading: list[tuple[bool, Any]] = []  # the learning rates when the script last read the progress
         self._recovery: WatchedRecovery | None = None
         self._recovered_states: list[object] = []  # An optimizer replaces its `state` when it loads a checkpoint.
         self._first_rates: list[Any] | None = None
@@ -101,13 +101,13 @@ class StartingOver:
         return self._recovery
 
     def note_reading(self) -> None:
-        """Notes that the script reads the run's progress. If it then sets a rate, its schedule follows the run."""
+        """Notes that the script reads the run's progress. A learning rate that it then sets follows the run."""
         if self.tokens:
             self._dismiss_if_set(rates := _rates_of(self._state.optimizer))
             self._at_reading = rates
 
     def check_step(self) -> None:
-        """Judges the script at its first step. Only the second shows a rate that the script computes itself."""
+        """Judges the script at its first step. Only the second shows a learning rate that the script computes itself."""
         if self._fault:
             self._refuse(self._fault)
         if self._is_restored():
@@ -125,13 +125,13 @@ class StartingOver:
         return [one.state for one in inner_optimizers(self._state.optimizer)]
 
     def _dismiss_if_set(self, rates: list[tuple[bool, Any]]) -> None:
-        """Looks for a new object, since a rate may be set to the same value. A new scheduler's first does not count."""
+        """Looks for a new object, since `lr` may be set to the same value. A new scheduler's first does not count."""
         for (had_scheduler, before), (has_scheduler, now) in zip(self._at_reading, rates, strict=False):
             if now is not before and has_scheduler == had_scheduler:
                 self.dismiss()
 
     def _is_restored(self) -> bool:
-        """Returns whether the rate follows the run's progress, or the optimizer has loaded a checkpoint."""
+        """Returns whether the learning rate follows the run's progress, or the optimizer has loaded a checkpoint."""
         self._dismiss_if_set(_rates_of(self._state.optimizer))
         if not self.tokens:
             return True

@@ -164,21 +164,21 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mappin
     pairs = named_tensors(model)
     names = {id(one): name for name, tensor in pairs for one in (tensor, masters.get(tensor, tensor))}
     ours: set[int] = set()
-    strangers = []
+    unknown = []
     for g, group in enumerate(optimizer.param_groups):
         given = group.get("param_names")
         for i, tensor in enumerate(group["params"]):
             ours.add(id(tensor))
             label = names.get(id(tensor)) or (given[i] if given else f"number {i} of group {g}")
             if id(tensor) not in names:
-                strangers.append(f"{label}: {describe_tensor(tensor)}")
+                unknown.append(f"{label}: {describe_tensor(tensor)}")
             elif not (tensor.is_floating_point() or tensor.is_complex()):
                 raise ValueError(_cannot_travel(label, tensor, "a floating-point or complex dtype"))
-    if strangers:
+    if unknown:
         raise ValueError(
             Advised(
-                f"the optimizer has {counted(len(strangers), 'parameter')} that the model lacks "
-                f"({name_list(strangers)}); expected only parameters of the model that was passed. Pass that model, or "
+                f"the optimizer has {counted(len(unknown), 'parameter')} that the model lacks "
+                f"({name_list(unknown)}); expected only parameters of the model that was passed. Pass that model, or "
                 "make the optimizer from model.parameters() after the model has its final form (compiled, moved, "
                 "converted, sharded)",
                 ". If these are master weights, pass masters= with the master of each parameter.",

@@ -12,13 +12,13 @@ from diloco._base.display.command import exits, settings_from
 from diloco.cli.options import AnswerTimeout, KeyFile, SyncerKeyFile
 from diloco.cli.target import find
 
-_ORDERS = ("set", "pause", "resume", "drain", "readmit")
+_COMMANDS = ("set", "pause", "resume", "drain", "readmit")
 _DEFAULT = "127.0.0.1:29400"
 
 
 @exits("ctl", {ValueError: 2, TypeError: 2, ConnectionError: 1})
 def give(
-    order: Annotated[
+    command: Annotated[
         str,
         typer.Argument(
             metavar="[DIRECTORY] COMMAND", help="The --out of a launch, and then set, pause, resume, drain or readmit."
@@ -44,28 +44,28 @@ def give(
     directory, or run it on the syncer's machine or with the operator's key.
     """
     what = what or []
-    if order not in _ORDERS and (Path(order).is_dir() or (what and what[0] in _ORDERS)):
+    if command not in _COMMANDS and (Path(command).is_dir() or (what and what[0] in _COMMANDS)):
         if syncer != _DEFAULT:
-            raise ValueError(f"expected a directory or --syncer, got both {order} and {syncer}; leave out one of them")
-        syncer, (order, *what) = order, what or [""]
-    settings, learner = _arguments(order, what)
+            raise ValueError(f"expected a directory or --syncer, got both {command} and {syncer}; leave out one of them")
+        syncer, (command, *what) = command, what or [""]
+    settings, learner = _arguments(command, what)
     target = find(syncer, key_file, syncer_key_file, timeout_s)
     keys = {"key_file": target.key_file, "syncer_key_file": target.syncer_key_file}
     options = {"within_s": within_s, "order_id": order_id, "timeout_s": timeout_s, **keys}
-    print(diloco.ctl(target.address, order, learner, **options, **settings))  # type: ignore[arg-type]
+    print(diloco.ctl(target.address, command, learner, **options, **settings))  # type: ignore[arg-type]
     return 0
 
 
-def _arguments(order: str, what: list[str]) -> tuple[dict[str, str], str]:
+def _arguments(command: str, what: list[str]) -> tuple[dict[str, str], str]:
     """Parses the words after a command into settings and the id of a learner."""
-    if order == "set":
+    if command == "set":
         return settings_from("set", what or [""]), ""
-    if order in ("drain", "readmit"):
+    if command in ("drain", "readmit"):
         if len(what) != 1:
-            raise ValueError(f"{order}: expected the id of one learner, got {' '.join(what) or 'nothing'}")
+            raise ValueError(f"{command}: expected the id of one learner, got {' '.join(what) or 'nothing'}")
         return {}, what[0]
-    if order not in ("pause", "resume"):
-        raise ValueError(f"expected set, pause, resume, drain or readmit, got '{order}'")
+    if command not in ("pause", "resume"):
+        raise ValueError(f"expected set, pause, resume, drain or readmit, got '{command}'")
     if what:
-        raise ValueError(f"{order}: expected nothing after it, got {' '.join(what)}; a directory goes before it")
+        raise ValueError(f"{command}: expected nothing after it, got {' '.join(what)}; a directory goes before it")
     return {}, ""

@@ -112,6 +112,6 @@ def _silence(run: Path, launch: _Launch | None, error: str) -> str:
         return f"the run in {run} is not running, or only its cluster reaches it{error}. Try in the syncer's pod"
     if (run / "job.sh").exists():
         return f"the run in {run} is not running{error}. Unless squeue lists its job, its launch command continues it"
-    if (run / "result.json").exists() and (report := RunDirectory(run).of_page("report.html")).exists():
+    if (run / "result.json").exists() and (report := RunDirectory(run).of_dashboard("report.html")).exists():
         return f"the run in {run} is not running, because its launch has ended. {report} shows how it went"
     return f"the run in {run} is not running{error}. Its launch command continues it"

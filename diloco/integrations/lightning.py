@@ -260,7 +260,7 @@ class DiLoCoCallback(Callback):
             scheduler = trainer.lr_scheduler_configs[0].scheduler
             scheduler.load_state_dict(schedulers[0])
             for group, rate in zip(self.optimizer.param_groups, scheduler.get_last_lr(), strict=True):
-                group["lr"] = rate  # making the scheduler has replaced the rate that was loaded
+                group["lr"] = rate  # making the scheduler has replaced the learning rate that was loaded
         saved = self._loaded.pop(_OUTER_STATE, None)
         if isinstance(saved, str):
             from torch.distributed.checkpoint.state_dict_loader import load

@@ -20,7 +20,7 @@ from benchmarks.quality.task import CONTEXT
 
 
 @dataclass(frozen=True)
-class Seat:
+class Slot:
     """One learner's place in a heat."""
 
     rank: int
@@ -59,21 +59,21 @@ class Contestant(ABC):
         """Takes what state_dict() gave."""
 
 
-def join_gloo(seat: Seat) -> None:
-    dist.init_process_group("gloo", seat.meeting, timedelta(seconds=60), world_size=LEARNERS, rank=seat.rank)
+def join_gloo(slot: Slot) -> None:
+    dist.init_process_group("gloo", slot.meeting, timedelta(seconds=60), world_size=LEARNERS, rank=slot.rank)
 
 
 class Ours(Contestant):
     LIBRARY, SURVIVES = "diloco.optimizer", True
 
-    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace) -> None:
+    def __init__(self, heat: Heat, slot: Slot, inner: Inner, pace: Pace) -> None:
         self._inner, self._pace = inner, pace
         inner.optimizer.register_step_post_hook(lambda *_: pace.hold())
         self._optimizer = diloco.DiLoCoOptimizer(
             inner.optimizer,
             inner.model,
-            seat.meeting,
-            learner_id=f"learner-{seat.rank}",
+            slot.meeting,
+            learner_id=f"learner-{slot.rank}",
             tokens=lambda: WORKLOAD.batch * CONTEXT,
             join_timeout_s=60,
         )
@@ -97,8 +97,8 @@ class Ours(Contestant):
 class Ddp(Contestant):
     """The model fills less than one bucket, so the all-reduce begins when the backward pass has ended."""
 
-    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace) -> None:
-        join_gloo(seat)
+    def __init__(self, heat: Heat, slot: Slot, inner: Inner, pace: Pace) -> None:
+        join_gloo(slot)
         self._inner = inner
         self._model = nn.parallel.DistributedDataParallel(inner.model, init_sync=False)
 
@@ -124,10 +124,10 @@ class Ddp(Contestant):
 
 
 class ByHand(Contestant):
-    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace) -> None:
+    def __init__(self, heat: Heat, slot: Slot, inner: Inner, pace: Pace) -> None:
         settings = heat.torchft
         assert settings is not None
-        join_gloo(seat)
+        join_gloo(slot)
         self._inner, self._pace, self._sync_every = inner, pace, settings.sync_every
         self._outer = OuterLoop(inner.model, settings.outer_lr, settings.momentum)
 
@@ -157,7 +157,7 @@ class ByHand(Contestant):
 class WithTorchft(Contestant):
     LIBRARY, SURVIVES = "torchft.local_sgd", True
 
-    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace) -> None:
+    def __init__(self, heat: Heat, slot: Slot, inner: Inner, pace: Pace) -> None:
         from torchft.local_sgd import DiLoCo  # Only the environment that setup.sh makes has torchft.
 
         from benchmarks.peers.torchft_manager import manager_and_store
@@ -170,7 +170,7 @@ class WithTorchft(Contestant):
         outers = [outer_optimizer(list(one), settings.outer_lr, settings.momentum) for one in fragments]
         parts = {"model": inner.model}  # The checkpoint has the inner moments, so nobody waits for their transfer.
         manager, self._store = manager_and_store(
-            seat.rank, seat.meeting, seat.address, parts, min_replica_size=heat.fewest_learners, init_sync=False
+            slot.rank, slot.meeting, slot.address, parts, min_replica_size=heat.fewest_learners, init_sync=False
         )
         inner.optimizer.register_step_post_hook(lambda *_: pace.hold())  # It runs before the hook that DiLoCo adds.
         self._manager = manager

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.peers.race.contestants import KINDS, Seat
+from benchmarks.peers.race.contestants import KINDS, Slot
 from benchmarks.peers.race.inner import WORKLOAD, held_out_loss
 from benchmarks.peers.race.rules import (
     LEARNERS,
@@ -67,7 +67,7 @@ def start_learner(heat: Heat, rank: int, star: Star, directory: Path, restarted:
     servers = {"ours": star.addresses, "torchft": [star.gateways[rank]]}.get(heat.contestant, ())
     meeting = ",".join(f"{address}:{PORT}" for address in servers) or rendezvous.as_uri()
     python = str(TORCHFT / "python") if heat.contestant == "torchft" else sys.executable
-    arguments = [json.dumps(asdict(one)) for one in (heat, Seat(rank, star.addresses[rank], meeting, restarted))]
+    arguments = [json.dumps(asdict(one)) for one in (heat, Slot(rank, star.addresses[rank], meeting, restarted))]
     return Process(
         [python, "-m", "benchmarks.peers.race.learner", *arguments, str(directory)],
         name=f"{heat.contestant} learner {rank}",

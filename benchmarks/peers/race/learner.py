@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.peers.race.contestants import KINDS, Seat
+from benchmarks.peers.race.contestants import KINDS, Slot
 from benchmarks.peers.race.inner import WORKLOAD, Inner
 from benchmarks.peers.race.pace import Pace
 from benchmarks.peers.race.rules import CONSTANT, VICTIM, Adam, Heat, Torchft
@@ -26,38 +26,38 @@ def reach(stage: str) -> None:
     sys.stdin.readline()
 
 
-def train(heat: Heat, seat: Seat, directory: Path) -> None:
+def train(heat: Heat, slot: Slot, directory: Path) -> None:
     """Whatever follows a step here is part of the next step's padding, so it costs the contestant no time."""
     torch.set_num_threads(1)
-    kind, checkpoint = KINDS[heat.contestant], directory / f"checkpoint-{seat.rank}.pt"
+    kind, checkpoint = KINDS[heat.contestant], directory / f"checkpoint-{slot.rank}.pt"
     importlib.import_module(kind.LIBRARY)
     tokenized = replace(WORKLOAD, rows=lambda _: torch.load(directory / "rows.pt"))
-    inner = Inner(seat.rank, heat.lr, heat.seed, tokenized, Adam.decaying(heat.steps) if heat.decays else CONSTANT)
-    pace = Pace(heat.step_s * heat.slowdown(seat.rank))
+    inner = Inner(slot.rank, heat.lr, heat.seed, tokenized, Adam.decaying(heat.steps) if heat.decays else CONSTANT)
+    pace = Pace(heat.step_s * heat.slowdown(slot.rank))
     reach("loaded")
-    if seat.restarted:
+    if slot.restarted:
         inner_state, outer_state, pace = torch.load(checkpoint, weights_only=False)
         inner.load_state_dict(inner_state)
-        contestant = kind(heat, seat, inner, pace)
+        contestant = kind(heat, slot, inner, pace)
         contestant.load_state_dict(outer_state)
     else:
-        contestant = kind(heat, seat, inner, pace)
+        contestant = kind(heat, slot, inner, pace)
         reach("built")
         contestant.connect()
         reach("connected")
     say("started")
     pace.start()
-    returning = seat.restarted
+    returning = slot.restarted
     for step in range(inner.steps + 1, heat.steps + 1):
         contestant.step()
         if step == heat.steps and heat.is_whole:
             contestant.finish()
-        if seat.rank == 0 and step % heat.save_every == 0:
+        if slot.rank == 0 and step % heat.save_every == 0:
             torch.save((time.monotonic(), contestant.global_weights()), directory / f"weights-{step}.pt")
         if step == heat.kill_step:
             torch.save((inner.state_dict(), contestant.state_dict(), pace), checkpoint)
         say("step", step=step, pace=pace.summary())
-        if step == heat.kill_step and seat.rank == VICTIM:
+        if step == heat.kill_step and slot.rank == VICTIM:
             reach("ready for the kill")
         if returning and contestant.merged():
             returning = False
@@ -66,8 +66,8 @@ def train(heat: Heat, seat: Seat, directory: Path) -> None:
 
 
 def main() -> None:
-    heat, seat = json.loads(sys.argv[1]), json.loads(sys.argv[2])
-    train(Heat(**heat | {"torchft": heat["torchft"] and Torchft(**heat["torchft"])}), Seat(**seat), Path(sys.argv[3]))
+    heat, slot = json.loads(sys.argv[1]), json.loads(sys.argv[2])
+    train(Heat(**heat | {"torchft": heat["torchft"] and Torchft(**heat["torchft"])}), Slot(**slot), Path(sys.argv[3]))
 
 
 if __name__ == "__main__":

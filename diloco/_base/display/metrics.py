@@ -12,7 +12,7 @@ Metrics = Mapping[str, Mapping[str, Any]]  # by name, the `tokens` and the `valu
 
 
 def metrics_text(metrics: Metrics, most: int = 3, unit: str = "tokens") -> str:
-    """Formats the first few metrics. Losses come first, as on the page."""
+    """Formats the first few metrics. Losses come first, as on the dashboard."""
     names, parts = sorted(metrics, key=lambda name: (not name.endswith("loss"), name)), []
     for name in names[:most]:
         value, tokens = metrics[name]["value"], metrics[name]["tokens"]

@@ -1,8 +1,8 @@
 """What a round costs the syncer, in seconds of CPU: a formula with three constants, each measured alone.
 
-    cost = wire bytes / transport rate + merge bytes / memory rate + messages * cost of a message
+    cost = wire bytes / transport throughput + merge bytes / memory bandwidth + messages * cost of a message
 
-Wire bytes are those of contributions and images, merge bytes what screen, merge and outer step must read and write.
+Wire bytes are those of contributions and weights, merge bytes what screen, merge and outer step must read and write.
 Nothing in it grows faster than the number of learners; where the measurement does, something else is at work."""
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def merge_bytes(cell: Cell, stretch: Stretch) -> float:
     """Counts the bytes of memory that the merges move.
 
     Each contribution is read by screen and by both passes of the merge; weights and outer state are read and written,
-    the image is written, and read for its checksums.
+    the encoded weights are written, and read for their checksums.
     """
     contribution = cell.fragment_bytes / 2  # bf16
     states = 2 if cell.settings.get("outer_optimizer", "sgd") == "sgd" else 4

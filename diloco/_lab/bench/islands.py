@@ -1,4 +1,4 @@
-"""What the ranks of an island pay for being one learner: time and memory, beside two controls in the same run.
+"""Measures the overhead of the ranks of an island: time and memory, beside two controls in the same run.
 
 For each kind of island and number of ranks three islands exist at once and train by turns, a few steps each, so that
 what the machine does meanwhile falls on all of them: one with the bare optimizer, one whose syncer is not there, one in

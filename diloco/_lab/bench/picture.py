@@ -43,7 +43,7 @@ def draw(rows: Sequence[Row], title: str, path: str) -> None:
             )
         axes.axvline(1, color=GOAL, linewidth=1)
         axes.set_xscale("log", base=2)
-        axes.set_xlim(min(0.25, min(bars, default=1) / 2), 4 * max([2.0, *bars]))  # with room for the figures
+        axes.set_xlim(min(0.25, min(bars, default=1) / 2), 4 * max([2.0, *bars]))  # with room for the numbers
         axes.set_yticks(list(places), [row.name for row in rows])
         axes.set_ylim(max(1, len(rows)) - 0.5, -0.5)
         axes.set_xlabel("times as good as the goal asks")

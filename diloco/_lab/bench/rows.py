@@ -1,4 +1,4 @@
-"""What a benchmark found: figures beside the yardstick of the same run, and the goal for their ratio."""
+"""What a benchmark found: measurements beside the baseline of the same run, and the goal for their ratio."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from diloco._lab.workload import data
 from diloco._lab.workload.model import CONTEXT, ByteModel, held_out_loss
 
 CURVE_WINDOWS = 96
-FINAL_WINDOWS = 512  # for the figures that are compared
+FINAL_WINDOWS = 512  # for the losses that are compared
 
 
 def evaluate(folder: DemoFolder, record: DemoRecord, origin: float) -> None:

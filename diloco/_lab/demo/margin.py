@@ -1,4 +1,4 @@
-"""Margin of `better_than_alone` and its spread over several seeds: the figures in the documentation."""
+"""Margin of `better_than_alone` and its spread over several seeds: the numbers in the documentation."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ REFERENCE = "learner-0"  # full speed, never killed: its steps are the clock of 
 VICTIM = "learner-1"
 PRESET = "auto"  # the syncer's only setting
 
-# AdamW's constant rate in the learners and in both baselines. Of 1.5e-3, 3e-3 and 6e-3 it is the best one for the
+# AdamW's constant learning rate in the learners and both baselines. Of 1.5e-3, 3e-3 and 6e-3 it is the best for the
 # data-parallel baseline, so the choice does not favour DiLoCo.
 LEARNING_RATE = 3e-3
 

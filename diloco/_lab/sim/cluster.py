@@ -200,7 +200,7 @@ class VirtualCluster:
         self.records()
         merges = []
         for line, told in zip(self._merge_lines, self.cluster.merges(), strict=True):
-            fragment, version, at, syncer_life, reason, lost, members = told
+            fragment, version, at, syncer_incarnation, reason, lost, members = told
             merges.append(
                 Merge(
                     fragment=fragment,
@@ -209,7 +209,7 @@ class VirtualCluster:
                     clock=line["clock"],
                     reason=reason,
                     delta_norm=line["delta_norm"],
-                    syncer_life=syncer_life,
+                    syncer_incarnation=syncer_incarnation,
                     lost=lost != 0,
                     share=line["share"],
                     members=tuple(

@@ -48,7 +48,7 @@ class Merge:
     clock: int  # T_K when the round opened
     reason: str  # why it closed
     delta_norm: float  # of the merged outer gradient
-    syncer_life: int
+    syncer_incarnation: int
     lost: bool  # a later incarnation of the syncer went on without this version
     members: tuple[Member, ...]
     share: float = 1.0  # of a whole step: below 1 if the round lacked learners that were expected

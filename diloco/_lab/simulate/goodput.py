@@ -61,7 +61,7 @@ def closed_form(chips: float, learners: int, hours: float, **more: Any) -> float
     return 100.0 * float(goodput(failures(chips / learners, **more), 3600.0 * hours)["closed_form"])
 
 
-Rows = Mapping[tuple[str, int], Sequence[tuple[int, float]]]  # (system, learners): (chips, the paper's figure)
+Rows = Mapping[tuple[str, int], Sequence[tuple[int, float]]]  # (system, learners): (chips, the paper's value)
 
 
 def cells(rows: Rows, seed: int, workers: int) -> list[list[Cell]]:

@@ -1,4 +1,4 @@
-"""The process behind a ForkServer, and what each of its forks does to become the program that was ordered."""
+"""The process behind a ForkServer, and what each of its forks does to become the program that was requested."""
 
 from __future__ import annotations
 

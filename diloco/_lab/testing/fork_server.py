@@ -59,7 +59,7 @@ class ForkServer:
         self.env: dict[str, str] = {**(parent.env if parent else {}), **(env or {})}
         self._end_quickly = tuple(end_quickly)
         self._environment = child_environment(self.env)
-        self._orders, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             # Imports leave little garbage, and looking for it is a fifth of their time. The filter takes the working
             # directory off the path, as -P would, which a fork cannot be given.
@@ -92,17 +92,17 @@ class ForkServer:
         ):
             return None
         self.wait_ready()
-        order = {"words": argv[1:], "env": changes, "cwd": os.path.abspath(cwd or "."), "network": network}
+        request = {"words": argv[1:], "env": changes, "cwd": os.path.abspath(cwd or "."), "network": network}
         quick = argv[1] == "-m" and argv[2] in self._end_quickly
         try:
-            return Fork(self._orders, {**order, "end_quickly": quick}, pass_fds)
+            return Fork(self._requests, {**request, "end_quickly": quick}, pass_fds)
         except OSError as error:
             raise ProcessError(f"no fork for {' '.join(argv)}: {error}\n{self._server.tail()}") from error
 
     def close(self) -> None:
         """Ends it and all its forks, at once. Idempotent."""
         self._server.close()
-        self._orders.close()
+        self._requests.close()
 
     def __enter__(self) -> Self:
         return self
@@ -120,23 +120,23 @@ def _is_plain_python(argv: Sequence[str]) -> bool:
 class Fork:
     """Offers what Process needs of a subprocess.Popen, for a child of the server.
 
-    Each fork has a line of its own, a socket. The order goes out on it, the fork answers with its pid once it can be
+    Each fork has a line of its own, a socket. The request goes out on it, the fork answers with its pid once it can be
     signalled, and the server adds the exit status.
     """
 
-    def __init__(self, orders: socket.socket, order: Mapping[str, object], pass_fds: Sequence[int]) -> None:
+    def __init__(self, requests: socket.socket, request: Mapping[str, object], pass_fds: Sequence[int]) -> None:
         line, theirs = socket.socketpair()
         (stdin, to_stdin), (from_stdout, stdout), (from_stderr, stderr) = os.pipe(), os.pipe(), os.pipe()
         self.stdin, self.stdout, self.stderr = _text(to_stdin, "w"), _text(from_stdout, "r"), _text(from_stderr, "r")
         with line:
             try:
-                socket.send_fds(orders, [b"fork"], [theirs.fileno(), stdin, stdout, stderr, *pass_fds])
+                socket.send_fds(requests, [b"fork"], [theirs.fileno(), stdin, stdout, stderr, *pass_fds])
             finally:
                 theirs.close()
                 for fd in (stdin, stdout, stderr):
                     os.close(fd)
             line.settimeout(DEADLINE_S)
-            line.sendall(json.dumps({**order, "fds": [0, 1, 2, *pass_fds]}).encode() + b"\n")
+            line.sendall(json.dumps({**request, "fds": [0, 1, 2, *pass_fds]}).encode() + b"\n")
             answers = line.makefile()  # It keeps the socket open.
             kind, _, number = answers.readline().partition(" ")
             if kind != "pid":

@@ -1,4 +1,4 @@
-"""A network link between two hosts, with rate, delay, jitter, reordering and loss.
+"""A network link between two hosts, with bandwidth, delay, jitter, reordering and loss.
 
     with Host("syncer") as s, Host("learner") as l, connect(s, l, rate_mbit=100, delay_ms=20, loss=0.01) as link:
         ... link.address(s) ...          # "10.x.y.1"

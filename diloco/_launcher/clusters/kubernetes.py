@@ -207,7 +207,7 @@ def _syncer(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
 
 
 def _load_balancer(options: LaunchOptions, app: str, shards: list[int]) -> Manifest:
-    """Returns the load balancer for other sites. It leaves out the page, which has no keys."""
+    """Returns the load balancer for other sites. It leaves out the dashboard, which has no keys."""
     public = endpoints(options.listen)
     ports = [{"name": f"shard-{at}", "port": public[at][1], "targetPort": _FIRST_PORT + at} for at in shards]
     spec = {"type": "LoadBalancer", "selector": {"app": app}, "ports": ports}

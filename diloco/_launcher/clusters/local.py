@@ -12,7 +12,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.errors import counted
 from diloco._base.installed import torch_versions
 from diloco._launcher.clusters.cores import divide
-from diloco._launcher.clusters.placement import Placement, Seat
+from diloco._launcher.clusters.placement import Placement, Slot
 from diloco._launcher.options import EVERYWHERE, LaunchOptions, endpoints, is_loopback
 
 _MOST_RANKS = 1024
@@ -52,10 +52,10 @@ def placement(options: LaunchOptions) -> Placement:
     _take_over_rocms_variable()
     shares, shard_gpus, unused = _divide_gpus(options)
     cores = divide(options, options.learners * options.ranks, any(shares))
-    seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
+    slots = [Slot(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
     listen = endpoints(options.bound)
     ports, interface = [port for _, port in listen], listen[0][0] if listen else "127.0.0.1"
-    placed = Placement(seats, options.keys, ports=ports, cores=cores, shard_gpus=shard_gpus, unused_gpus=unused)
+    placed = Placement(slots, options.keys, ports=ports, cores=cores, shard_gpus=shard_gpus, unused_gpus=unused)
     if is_loopback(interface) or options.bind:
         return replace(placed, host="127.0.0.1" if interface in EVERYWHERE else interface, interface=interface)
     return replace(placed, interface="[::]" if socket.has_dualstack_ipv6() else "")  # The address may be a router's.

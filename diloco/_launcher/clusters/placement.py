@@ -19,7 +19,7 @@ from diloco._launcher.sites.keys import LEARNER_FILES
 
 
 @dataclass(frozen=True)
-class Seat:
+class Slot:
     """How one learner is started: words before its command, and variables of its own."""
 
     prefix: list[str] = field(default_factory=list)
@@ -36,7 +36,7 @@ class ShardHost:
 
 @dataclass(frozen=True)
 class Placement:
-    seats: list[Seat]  # empty if the cluster starts and restarts the learners
+    slots: list[Slot]  # empty if the cluster starts and restarts the learners
     keys: Path
     host: str = "127.0.0.1"  # of the syncer, for the learners
     ports: list[int] = field(default_factory=list)  # of the shards; the kernel chooses those that are missing or 0

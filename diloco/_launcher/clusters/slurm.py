@@ -19,7 +19,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.errors import coded, counted
 from diloco._base.old_python import module_command
 from diloco._launcher.clusters.cores import divide
-from diloco._launcher.clusters.placement import Placement, Seat, ShardHost, dialled_as
+from diloco._launcher.clusters.placement import Placement, Slot, ShardHost, dialled_as
 from diloco._launcher.node.nodes import variables_of_nodes
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites.admission import record_address
@@ -168,7 +168,7 @@ def placement(options: LaunchOptions) -> Placement:
         nodes = [node for node in nodes if node not in of_shards]
     has_gpus = options.gpus != 0 and bool(options.gpus or os.environ.get("SLURM_JOB_GPUS"))
     cores = divide(options, 0 if _nodes_of_syncer(options) else options.ranks, has_gpus)
-    seats = []
+    slots = []
     for index, name in enumerate(options.names):
         own = nodes[index * options.nodes : (index + 1) * options.nodes]
         variables = cores.variables_of_rank if set(own) & set(of_shards) else {}
@@ -177,7 +177,7 @@ def placement(options: LaunchOptions) -> Placement:
             port = _MEETING_PORTS[int(os.environ["SLURM_JOB_ID"]) % len(_MEETING_PORTS)]  # jobs may share a node
             variables |= variables_of_nodes({node: _address_of(node) for node in own}, port, "SLURMD_NODENAME")
             step.append("--kill-on-bad-exit")
-        seats.append(Seat(step, variables))
+        slots.append(Slot(step, variables))
     # With --disable-status, srun passes on the SIGINT that stops a shard.
     elsewhere = {
         index: ShardHost(dialled_as(_address_of(node)), [*_step("syncer", [node]), "--overlap", "--disable-status"])
@@ -186,7 +186,7 @@ def placement(options: LaunchOptions) -> Placement:
     }
     host, ports = dialled_as(_address_of(here)), [port for _, port in endpoints(options.bound)]
     return Placement(
-        seats,
+        slots,
         options.keys,
         host,
         ports,

@@ -136,7 +136,7 @@ class Kill:
 
 @dataclass(frozen=True)
 class Command:
-    """Give an order to the syncer. Only a drain names a `learner`."""
+    """Send a command to the syncer. Only a drain names a `learner`."""
 
     order: Order
     learner: str = ""

@@ -9,7 +9,7 @@ from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.departure import Departure
 from diloco._launcher.core.events import Begin, Command, ExportCopy, Forget, Open, Say
-from diloco._launcher.core.guests import SILENT_S, Guests
+from diloco._launcher.core.remote_sites import SILENT_S, RemoteSites
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.merge_gpus import MergeGpus
@@ -32,7 +32,7 @@ class FirstSite:
 
     def __init__(self, context: Context, learners: Learners) -> None:
         self._context, self._learners, self._options = context, learners, context.options
-        self._shards, self._guests = Shards(context), Guests(context)
+        self._shards, self._remote = Shards(context), RemoteSites(context)
         self._safe, self._placer = Safekeeping(context, self._shards), Placer(context, self._shards)
         self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
         self._opening, self._snapshots = Opening(context), SnapshotSchedule(context)
@@ -56,7 +56,7 @@ class FirstSite:
     @property
     def sites(self) -> dict[str, bool]:
         """Whether each invited site has that model."""
-        return self._guests.having(self._safe.written) if self.is_current else {}
+        return self._remote.having(self._safe.written) if self.is_current else {}
 
     @property
     def moves_shards(self) -> bool:
@@ -96,7 +96,7 @@ class FirstSite:
             self._since_open.start()
         self._safe.observe()
         shards.observe(trains_on=phase is Phase.TRAINING and not (context.spent or context.stopping))
-        self._guests.observe({**shards.stored, **context.view.steps})
+        self._remote.observe({**shards.stored, **context.view.steps})
         self.trained = self.trained or any(shards.stored.values()) or any(shards.newest.values())
         self.merged = self.merged or context.view.rounds_merged > 0
         trains = phase in (Phase.STARTING, Phase.TRAINING, Phase.DRAINING)
@@ -173,7 +173,7 @@ class FirstSite:
             context.fail("learner-count", text)
         else:
             self._begun = True
-            self._guests.begin(self._shards.stored if not view.steps else {}, context.spent)
+            self._remote.begin(self._shards.stored if not view.steps else {}, context.spent)
             self._snapshots.begin()
             context.do(Begin(trains=self._runs_script))
             self._start_learners()
@@ -244,7 +244,7 @@ class FirstSite:
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
             limit_s = options.stop_s + grace.WHEN_OVERDUE_S if context.stopping else BUSY_FACTOR * options.stop_s
             view = context.full_answer
-            vanished = set(map(site_of, self._guests.may_train())) - self._placer.lost_hosts
+            vanished = set(map(site_of, self._remote.may_train())) - self._placer.lost_hosts
             may_return = not (view and view.has_weights) and bool(vanished)
             present = not view or bool(view.connected) or may_return
             return self._others_leave.is_awaited(context.view.connected, limit_s) and present
@@ -263,7 +263,7 @@ class FirstSite:
         # Unchanged scripts share one plan, so those that have finished have also done the work of one that vanished.
         is_done = context.view.stopped_early or (context.options.trainer and bool(self._learners.finished))
         limit_s = min(SILENT_S, context.late_s) if is_done else context.late_s
-        if others := [name for name in self._guests.may_train(limit_s) if not self._guests.is_silent(site_of(name))]:
+        if others := [name for name in self._remote.may_train(limit_s) if not self._remote.is_silent(site_of(name))]:
             text = (
                 f"No learner trains at this site. The run ends when the others ({', '.join(others)}) have finished, or "
                 f"their site has been silent for {units.duration(SILENT_S)}. diloco stop ends it sooner."
@@ -343,8 +343,8 @@ class FirstSite:
         if (phase := self.save()) is not Phase.SERVING:
             return phase
         stays = not context.seen.signals and self._begun and not self._shards.lost
-        waits = stays and self._serves and self._guests.await_sites(self._weights)
-        waits |= stays and bool(self._shards.newest) and not context.stopping and self._guests.await_pods()
+        waits = stays and self._serves and self._remote.await_sites(self._weights)
+        waits |= stays and bool(self._shards.newest) and not context.stopping and self._remote.await_pods()
         waits |= stays and bool(context.answer) and self._learners.awaits_owner
         if not (waits or self._learners.running):
             self._shards.end(at_once=False)

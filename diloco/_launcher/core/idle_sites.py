@@ -1,4 +1,4 @@
-"""Decides when a site has stopped paying, and says what would help."""
+"""Warns when a site's goodput is low, and says what would help."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from diloco._launcher.core.view import View, site_of
 LEAST_WINDOW_S = 60.0
 _SYNCS = 4  # in a window, so that work which is still under way at its end counts for little
 _RESTART_S = 900.0  # A single start of a large model may take most of that.
-_PAYS_FROM = 0.25  # of a site's time
+_LEAST_GOODPUT = 0.25  # the share of a site's time that goes into merged steps
 
 LOSSES = {
     "starting": "starting",
@@ -82,10 +82,10 @@ class IdleSites:
                 self._windows[site] = context.now, accounts
             elif context.now - since >= max(LEAST_WINDOW_S, _SYNCS * self._interval_s):
                 time = TimeUse.of([_between(before[name], now) for name, now in accounts.items()])
-                may_pay = time.shares["merged"] < _PAYS_FROM <= time.shares["merged"] + time.shares["dropped"]
-                least_s = _SYNCS * _delivery_s(view, accounts) if may_pay else 0.0
+                may_be_enough = time.shares["merged"] < _LEAST_GOODPUT <= time.shares["merged"] + time.shares["dropped"]
+                least_s = _SYNCS * _delivery_s(view, accounts) if may_be_enough else 0.0
                 starts = time.largest_loss == "starting" or not set(accounts) <= set(view.connected)
-                if starts and time.shares["merged"] < _PAYS_FROM:
+                if starts and time.shares["merged"] < _LEAST_GOODPUT:
                     least_s = max(least_s, _RESTART_S)
                 if context.now - since >= least_s:
                     self._judge(site, time)
@@ -104,7 +104,7 @@ class IdleSites:
     def _judge(self, site: str, time: TimeUse) -> None:
         context, loss = self._context, time.largest_loss
         name = "this site" if site == context.options.site else site
-        if time.shares["merged"] >= _PAYS_FROM:
+        if time.shares["merged"] >= _LEAST_GOODPUT:
             if self._losses.pop(site, None):
                 context.do(Say(f"The work of {name} counts again."))
         elif self._losses.get(site) != loss:

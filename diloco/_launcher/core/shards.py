@@ -8,7 +8,7 @@ from diloco._launcher.core.events import GpuShare, Role, Say, SetRole
 from diloco._launcher.core.process import ProcessState, Supervised
 from diloco._launcher.core.view import Steps, lacking
 
-_LAST_LOOK_S = 0.5  # The other shards outlive shard 0 by this long, so that its report has their last figures.
+_LAST_LOOK_S = 0.5  # The other shards outlive shard 0 by this long, so that its report has their last status.
 
 
 class Shards:

@@ -78,7 +78,7 @@ class Watchdog:
             if isinstance(answer, Silence):
                 why = contact.verdict(answer, self._alone_s, time.monotonic())
                 if why and self._alone_s and not (finished or self.judge.spent):
-                    return self._send_home(why)
+                    return self._drain(why)
             elif answer.timeline != self.view.timeline:
                 return self._kill(
                     Outcome.WENT_BACK, "the run has gone back to earlier weights, so this learner must restart"
@@ -120,7 +120,7 @@ class Watchdog:
                     time.sleep(_STACKS_S)
         self._kill(Outcome.HUNG, "the learner is ended")
 
-    def _send_home(self, why: str) -> None:
+    def _drain(self, why: str) -> None:
         """Signals torchrun, which passes that on, so that the ranks store what they hold."""
         self.verdict = Outcome.LOST_THE_RUN
         if callable(signal.getsignal(signal.SIGTERM)):

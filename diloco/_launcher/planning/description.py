@@ -15,7 +15,7 @@ _PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 
 @dataclass(frozen=True)
 class Described:
-    """One site. The rates are in bytes per second."""
+    """One site. The bandwidths are in bytes per second."""
 
     up: float = 1e9 / 8
     down: float = 1e9 / 8
@@ -49,7 +49,7 @@ _OF_OTHERS = _OF_ANY | {"count": _number(1, MOST_SITES - 1, int), "rtt_ms": _num
 
 
 def _with_link(text: str | None) -> Described:
-    """Returns the site that --link describes, by one rate, or by those up and down."""
+    """Returns the site that --link describes, by one bandwidth, or by one for each direction."""
     if text is None:
         return Described()
     try:

@@ -22,7 +22,7 @@ from diloco._loop.plan import Plan
 from diloco._model.optim.traits import Traits
 
 _LEAST_STEPS, _LEAST_S = 6, 4.0  # Only the second half of them counts, because the first steps are slow.
-_UNJOINED_S = 30.0  # A script may step an optimizer for so long before it joins, as in a search for its rate.
+_UNJOINED_S = 30.0  # A script may step an optimizer for so long before it joins, as in a learning rate search.
 _NOT_JOINED = (
     "expected a script that trains with diloco. For a Trainer, Lightning or accelerate, add --trainer. Otherwise write "
     f"these lines:\n{THREE_LINES}"

@@ -18,7 +18,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.display.units import duration
 from diloco._base.old_python import module_command
 from diloco._launcher.clusters import local
-from diloco._launcher.clusters.placement import Placement, Seat
+from diloco._launcher.clusters.placement import Placement, Slot
 from diloco._launcher.node.processes import descendants
 from diloco._launcher.node.strays import no_process_left
 from diloco._launcher.options import LaunchOptions
@@ -92,7 +92,7 @@ def _placement(options: LaunchOptions, folder: Path) -> Placement:
     quiet = _NO_TRACKERS | scratch.caches_in(folder) | {"TMPDIR": str(folder / "tmp"), "PYTHONDONTWRITEBYTECODE": "1"}
     placed = local.placement(options)
     prefix = [*module_command(), "diloco._launcher.planning.confined", str(folder)] if scratch.can_confine() else []
-    return replace(placed, seats=[Seat(prefix=prefix, variables=seat.variables | quiet) for seat in placed.seats])
+    return replace(placed, slots=[Slot(prefix=prefix, variables=slot.variables | quiet) for slot in placed.slots])
 
 
 def _wait_for(look: Callable[[], T | None], children: Sequence[Child], silence_s: float = 0.0) -> T:

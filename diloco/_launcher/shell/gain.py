@@ -50,7 +50,7 @@ def record(gain: Gain) -> dict[str, Any]:
 
 
 def picture(gain: Gain, lines: list[str]) -> str:
-    """Returns HTML with these lines and a bar for each site. The page's style sheet has its classes."""
+    """Returns HTML with these lines and a bar for each site. The report's style sheet has its classes."""
     rows = []
     for name, site in gain.sites.items():
         bar = "".join(_part_of_bar(use, share) for use, share in site.time.shares.items() if share >= 0.001)

@@ -25,8 +25,8 @@ from diloco._launcher.state.site_copy import learners_directory
 class Islands:
     def __init__(self, options: LaunchOptions, placement: Placement) -> None:
         self._options, self._placement = options, placement
-        self._seats = dict(zip(options.names, placement.seats, strict=False))
-        self._reports = {name: Reports(options.directory, name, options.nodes) for name in self._seats}
+        self._slots = dict(zip(options.names, placement.slots, strict=False))
+        self._reports = {name: Reports(options.directory, name, options.nodes) for name in self._slots}
         self._returncodes: dict[str, int | None] = {}  # of those that this launch has started
         self._task = self._syncer = ""
         self._children: dict[str, Child] = {}
@@ -37,9 +37,9 @@ class Islands:
         replaced = {f"DILOCO_{name.upper()}" for name in settings}
         inherited = {name: value for name, value in os.environ.items() if name not in replaced}
         patient = options.patient and not self._placement.on_cluster
-        for index, (name, seat) in enumerate(self._seats.items()):
-            variables = inherited | seat.variables | self._variables(index, Owner())
-            command = [*seat.prefix, *island_command(sys.executable, options, patient=patient)]
+        for index, (name, slot) in enumerate(self._slots.items()):
+            variables = inherited | slot.variables | self._variables(index, Owner())
+            command = [*slot.prefix, *island_command(sys.executable, options, patient=patient)]
             self._children[name] = Child(name, command, variables, options.log(name))
         return self._children
 

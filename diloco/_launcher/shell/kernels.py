@@ -40,4 +40,4 @@ def _trains_on_gpus(options: LaunchOptions, placement: Placement) -> bool:
         return False
     if options.gpus or placement.in_pod or os.environ.get("SLURM_JOB_GPUS"):
         return True
-    return any(seat.variables.get("CUDA_VISIBLE_DEVICES") for seat in placement.seats)
+    return any(slot.variables.get("CUDA_VISIBLE_DEVICES") for slot in placement.slots)

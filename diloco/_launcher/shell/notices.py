@@ -82,7 +82,7 @@ class Notices:
         for found in filter(None, map(_LINE.search, lines)):
             level, text, code = found.group("level", "text", "code")
             matters = level in ("WARNING", "ERROR") or code in ("preset-choice", "inner-scale")
-            gist = text if code == "inner-scale" else _gist(text)  # The syncer repeats it only for other figures.
+            gist = text if code == "inner-scale" else _gist(text)  # The syncer repeats it only for other numbers.
             if code in _OF_A_WAIT:
                 yield f"{source} is {text.removesuffix(f' [{code}]')}."
             elif matters and _KINDS.get(code) != "routine" and self._is_news(scope + gist, now):
@@ -98,7 +98,7 @@ class Notices:
         return news
 
     def _keep(self, source: str, text: str) -> None:
-        """Keeps the newest figures of a warning, since they may be totals."""
+        """Keeps the newest numbers of a warning, since they may be totals."""
         _, sources = self._kept.get(_gist(text), ("", []))
         self._kept[_gist(text)] = text, sources
         if source not in sources:
@@ -111,5 +111,5 @@ def of_script(output: str) -> str:
 
 
 def _gist(text: str) -> str:
-    """Returns a warning without its figures. Names in quotes keep their digits."""
+    """Returns a warning without its numbers. Names in quotes keep their digits."""
     return re.sub(r"((?<!\w)'[^']*')|\d[\d.,e+-]*", r"\1", text)

@@ -52,7 +52,7 @@ def syncer_command(
     role: Role | None = None,
     timeline: str = "",
 ) -> list[str]:
-    """Returns a shard's command. With the ports of all `others`, this shard's page shows the whole run.
+    """Returns a shard's command. With the ports of all `others`, this shard's dashboard shows the whole run.
 
     Without a `role`, it is parked if another site has its newest weights.
     """
@@ -75,7 +75,7 @@ def syncer_command(
     if role.assignment:
         command += ["--moved-to", role.moved_to, "--host-key-file", str(host_key_file(options, role.assignment.site))]
     if index == 0:
-        command += ["--http-record", str(options.directory.page), "--http-run-dir", str(options.directory.path)]
+        command += ["--http-record", str(options.directory.dashboard), "--http-run-dir", str(options.directory.path)]
     if not role.parked and (origin := options.directory.origin()):  # It is read only until the weights are stored.
         command += ["--from-snapshot", str(origin.folder)]
         if not options.keep_momentum:
@@ -127,7 +127,7 @@ class ShardProcesses:
     def start(self) -> Generator[None, None, None]:
         """Starts all shards, and yields until they listen. Raises StartError."""
         options, placement, timeline = self._options, self._placement, self.timeline
-        # Shard 0 serves the page of the whole run, so it starts when the ports of the others are known.
+        # Shard 0 serves the dashboard of the whole run, so it starts when the ports of the others are known.
         later, others = range(1, options.shards), []
         in_pods = {index for index, one in placement.shard_hosts.items() if one.prefix is None}
         rest = {index: start_shard(options, placement, index, (), timeline) for index in later if index not in in_pods}

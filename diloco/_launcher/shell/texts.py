@@ -52,7 +52,7 @@ def _with_learners(options: LaunchOptions, placement: Placement) -> str:
 def use_of_gpus(options: LaunchOptions, placement: Placement) -> str:
     """Says how this site's learners use their GPUs."""
     each = options.gpus
-    if placement.seats and (named := placement.seats[0].variables.get("CUDA_VISIBLE_DEVICES")) is not None:
+    if placement.slots and (named := placement.slots[0].variables.get("CUDA_VISIBLE_DEVICES")) is not None:
         each = len(named.split(",")) if named else 0
     if not each:
         use = "Training is on the CPU." if each == 0 else "Each learner has the GPUs that the cluster gives it."

@@ -87,11 +87,11 @@ def keep_foreign_result(run: RunDirectory, say: Callable[[str], None]) -> None:
 
 
 def withdraw_page(run: RunDirectory) -> None:
-    """Moves the files of the last launch's page to where the syncer continues them."""
+    """Moves the files of the last launch's dashboard to where the syncer continues them."""
     with suppress(OSError):
-        run.page.mkdir(exist_ok=True)
+        run.dashboard.mkdir(exist_ok=True)
         for file in filter(_is_ours, (run.path / name for name in _OF_THE_PAGE)):
-            move(file, run.page / file.name)
+            move(file, run.dashboard / file.name)
 
 
 def publish_page(run: RunDirectory) -> None:
@@ -99,7 +99,7 @@ def publish_page(run: RunDirectory) -> None:
     for name in _OF_THE_PAGE:
         with suppress(OSError):
             if not os.path.lexists(run.path / name):
-                move(run.page / name, run.path / name)
+                move(run.dashboard / name, run.path / name)
 
 
 def _is_ours(file: Path) -> bool:

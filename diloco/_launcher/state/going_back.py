@@ -47,7 +47,7 @@ def wanted_snapshot(options: LaunchOptions) -> Origin | None:
     try:
         wanted = Origin(read_index(folder)["id"], folder)
     except ValueError as error:
-        choices = ", ".join(snapshot_texts(directory.path, directory.of_page("history.json"), known)) or "none"
+        choices = ", ".join(snapshot_texts(directory.path, directory.of_dashboard("history.json"), known)) or "none"
         raise CommandError(f"--from-snapshot: {error}. Snapshots of this run: {choices}") from None
     return None if origin and origin.id == wanted.id else wanted
 
@@ -92,7 +92,7 @@ def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator
         raise CommandError(f"--from-snapshot: {error}") from None
     taken = directory.taken()
     earlier = next((at + 1 for at, folder in enumerate(taken) if folder.resolve() == wanted.folder), 0)
-    orders = _lost_orders(options)
+    changes = _lost_changes(options)
     scripts = {file: file.read_bytes() for file in directory.learner_states.glob("*.script.json")}
     _clear(options.state, aside, undo, but=[wanted.folder])
     for file, description in scripts.items():  # By these, learners list what the user has changed.
@@ -113,7 +113,7 @@ def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator
         "The optimizer state returns in a Trainer and where the script calls recover(), unless the script "
         "loads a later checkpoint of its own."
     )
-    yield from orders
+    yield from changes
 
 
 def rescue_links(options: LaunchOptions) -> list[Path]:
@@ -125,7 +125,7 @@ def rescue_links(options: LaunchOptions) -> list[Path]:
 def restore_rescued(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
     directory = options.directory
     for link in rescue_links(options):
-        source, orders, aside = target_of(link) or link, _lost_orders(options), Aside(options, undo)
+        source, changes, aside = target_of(link) or link, _lost_changes(options), Aside(options, undo)
         target = options.state / source.name if source.name.startswith("shard-") else options.state
         try:
             weights = weights_in(source)
@@ -140,7 +140,7 @@ def restore_rescued(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
                 1,
             ) from None
         yield f"The rescued weights are back in {options.state}. You can remove {source} and {aside.folder}."
-        yield from orders if link == directory.rescued else ()
+        yield from changes if link == directory.rescued else ()
 
 
 def _is_ahead(state: Path, source: Path) -> bool:
@@ -166,9 +166,9 @@ def _remove(entries: Iterable[Path]) -> None:
         shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
 
 
-def _lost_orders(options: LaunchOptions) -> list[str]:
-    ordered: dict[str, str] = {}
+def _lost_changes(options: LaunchOptions) -> list[str]:
+    changed: dict[str, str] = {}
     with suppress(OSError):
-        ordered = light.stored_state(str(options.state))[2]
-    flags = " ".join(f"--setting {name}={value}" for name, value in ordered.items())
+        changed = light.stored_state(str(options.state))[2]
+    flags = " ".join(f"--setting {name}={value}" for name, value in changed.items())
     return [f"Earlier changes by `diloco ctl set` no longer apply. To keep them, launch with {flags}."] if flags else []

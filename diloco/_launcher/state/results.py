@@ -68,7 +68,7 @@ def open_report(run: RunDirectory, title: str, picture: str, lines: list[str]) -
     rows = "".join(f"<div>{html.escape(line)}</div>" for line in lines if line)
     opening = f'<section id="ending"><h1>{html.escape(title)}</h1>{picture}{rows}</section><p id="limit" hidden>'
     with suppress(OSError, UnicodeError):
-        report = run.of_page("report.html")
+        report = run.of_dashboard("report.html")
         text, found = _OPENING.subn(lambda _: opening, report.read_text("utf-8"), count=1)
         if found:
             replace_text(report, text)

@@ -1,4 +1,4 @@
-"""What a learner tells its syncer for the page and the status."""
+"""What a learner tells its syncer for the dashboard and the status."""
 
 from __future__ import annotations
 

@@ -232,7 +232,7 @@ class Checkpointer:
             "step": session.progress.total_steps(),
             "version": run_version(session.native.stats()["versions"]),
         }
-        is_last = OPTIMIZER in contents or session.closed  # A loop's last pass comes after the exit checkpoint.
+        is_last = OPTIMIZER in contents or session.closed  # The last iteration follows the exit checkpoint.
         trained = {"trained": self._trained + tokens_of_incarnation(session)} if is_last and with_tokens else {}
         state = self._replica.state
         position |= {"step_offset": state.step_offset, "scheduler_steps": scheduler_steps(state.shared)}

@@ -35,7 +35,7 @@ Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
 _BESIDE_BYTES = 64 << 20  # An answer may exceed the announced size of its tensors by this much.
 _FEWEST_ANSWERS = 4  # for the moments of a large learner
 _LOOK_AGAIN_S, _LONGEST_LOOK_S = 0.05, 1.0
-_SIGN_OF_LIFE_S = 1.0
+_HEARTBEAT_S = 1.0
 
 
 class Donated(NamedTuple):
@@ -138,7 +138,7 @@ class Donations:
         self._awaits_starting = self._all_will_step and need is Need.ANY_STATE
         self._line = WaitLine("a donor's optimizer state", lambda text: session.warn("state-arriving", text))
         self._received = self._expected = 0  # bytes of moments
-        self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
+        self._heartbeat_due_at = time.monotonic() + _HEARTBEAT_S
         self._clients: list[Client] = []
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
@@ -178,8 +178,8 @@ class Donations:
     def _while_waiting(self) -> None:
         """Shows the wait, adopts, and keeps the other ranks from running into their process group's timeout."""
         self._line.show(self._received, self._expected)
-        if time.monotonic() >= self._sign_due_at:
-            self._sign_due_at = time.monotonic() + _SIGN_OF_LIFE_S
+        if time.monotonic() >= self._heartbeat_due_at:
+            self._heartbeat_due_at = time.monotonic() + _HEARTBEAT_S
             report(Event.WAITS)
             if island := self._session.ranks.island:
                 island.broadcast(as_tensor(pack(None)))

@@ -89,7 +89,7 @@ def recover(learner: LearnerContext, named: Path | None, given_s: float | None) 
     source, replay, at_close = plan.optimizer, None, ExitStack()
     if isinstance(source, StoredLearner) and source.is_snapshot and source.is_current:
         # A run that has cleared its outer momentum continues at a lower learning rate. The unmerged work was made at
-        # the old rate, so it is dropped too.
+        # the old learning rate, so it is dropped too.
         keeps_work = not survey.momentum_cleared
         replay = restore_unmerged(
             session,

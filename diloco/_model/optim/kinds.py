@@ -67,13 +67,13 @@ def orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
 
 
 def normalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
-    """Returns whether a step moves a weight by at most about the rate, as Adam's does."""
+    """Returns whether a step moves a weight by at most about the learning rate, as Adam's does."""
     is_beside_adam = "betas" not in group and any("betas" in other for other in optimizer.param_groups)
     return _is_named(type(optimizer).__mro__, _NORMALISED) and not group.get("use_muon", is_beside_adam)
 
 
 def kind_of(optimizer: Optimizer, group: Mapping[str, Any]) -> OptimizerKind | None:
-    """Returns None if nothing is known, or if the optimizer chooses its rate itself."""
+    """Returns None if nothing is known, or if the optimizer chooses its learning rate itself."""
     classes = type(optimizer).__mro__
     known = _known_kind(classes)
     if group.get("lr") is None or ("d" in group and not known):  # That is the estimate of D-Adaptation and Prodigy.

@@ -50,17 +50,17 @@ class Traits:
         return min((_momentum_of(group) for _, group in self._groups()), default=None)
 
     def stride(self) -> float:
-        """How far a step moves the median weight when all gradients agree; 0 if the rate does not say, as with SGD."""
+        """How far a step moves the median weight when all gradients agree; 0 if `lr` does not say, as with SGD."""
         return self._median_stride(lambda group: group.get("lr"))
 
     def peak_stride(self) -> float:
-        """The stride at the top of the schedule. It is 0 without one of torch's schedulers, which note that rate."""
+        """The stride at the top of the schedule. It is 0 without one of torch's schedulers, which record that peak."""
         return self._median_stride(lambda group: group.get("max_lr", group.get("initial_lr")))
 
     def excess(self) -> dict[int, float]:
-        """By the id of each parameter group, how many times as long its step is as that of the median weight.
+        """By the id of each parameter group, the ratio of its step size to that of the median weight.
 
-        Rates stand in for strides that are unknown.
+        Learning rates stand in for strides that are unknown.
         """
         groups = self._groups()
         if len(groups) < 2:
@@ -111,12 +111,12 @@ def _momentum_of(group: Mapping[str, Any]) -> float:
 
 
 def _number(rate: object) -> float:
-    """Returns 0 for a rate on a device, because reading that would wait for it."""
+    """Returns 0 for a learning rate on a device, because reading that would wait for it."""
     return float(rate) if isinstance(rate, float) or (isinstance(rate, Tensor) and rate.is_cpu) else 0.0
 
 
 def _stride_of(optimizer: Optimizer, group: Mapping[str, Any], of_group: object) -> float:
-    if "d" in group:  # D-Adaptation's rate is only a factor
+    if "d" in group:  # D-Adaptation's `lr` is only a factor
         return 0.0
     is_normalised = group.get("adjust_lr_fn") == "match_rms_adamw" or normalises(optimizer, group)
     side = 0

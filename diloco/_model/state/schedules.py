@@ -40,13 +40,13 @@ def has_stepped(optimizer: Optimizer) -> bool:
 
 
 def step_counter(holder: Any) -> LRScheduler | None:
-    """Returns the scheduler, if its rate follows from the number of its steps."""
+    """Returns the scheduler, if its learning rate follows from the number of its steps."""
     scheduler = getattr(holder, "scheduler", holder)  # accelerate wraps it
     return scheduler if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau) else None
 
 
 def schedulers_in(groups: list[Group]) -> list[Any]:
-    """Searches the process for the outermost schedulers that set the rates of these groups."""
+    """Searches the process for the outermost schedulers that set the learning rates of these groups."""
     found = [one for one in gc.get_objects() if LRScheduler in type(one).__mro__ and "optimizer" in vars(one)]
     found = [one for one in found if not set(map(id, groups)).isdisjoint(map(id, one.optimizer.param_groups))]
     parts = {part for one in found for part in getattr(one, "_schedulers", ())}
@@ -130,7 +130,7 @@ def _merged(ours: Any, theirs: Any, given: Any, is_scheduler: bool) -> Any:
 
 
 def _replay(schedulers: dict[str, Any], theirs: dict[str, Any]) -> bool:
-    """Repeats the steps of changed schedulers if it can, because most derive a rate from the last one."""
+    """Repeats the steps of changed schedulers if it can, because most derive a learning rate from the last one."""
     if any(getattr(one, "last_epoch", None) != 0 or follows_run(one) for one in schedulers.values()):
         return False
     step_together([(one, theirs[name].get("last_epoch", 0)) for name, one in schedulers.items()])

@@ -59,7 +59,7 @@ def _call(module: str, function: str, text: str) -> object:
             f"--model {text}: expected a module that can be imported, and this one ends the process then "
             f"(SystemExit: {error}); put what it runs under: if __name__ == '__main__'"
         ) from error
-    except Exception as error:  # whatever a stranger's code does
+    except Exception as error:  # whatever the user's code does
         where = f"{type(error).__name__}: {error}"
         raise Wrong(f"--model {text}: expected a function that can be called without arguments; {where}") from error
     finally:

@@ -13,7 +13,7 @@ from diloco._tools.forecast import study
 from diloco._tools.forecast.simulated import Simulated, fragments_of, setting_values, simulate
 from diloco._tools.forecast.workload import Site, Workload
 
-_PAYLOAD = 0.9  # of a full link's rate, as measured; the rest is TCP's headers and acknowledgements, and control
+_PAYLOAD = 0.9  # of a link's bandwidth, as measured; the rest is TCP's headers and acknowledgements, and control
 _LAUNCHER_S = 1.0  # before it starts the learners, and again after they have finished
 _SNAPSHOT_EVERY_S = 3600.0
 _LAUNCHER_BYTES, _SHARD_BYTES = 120 << 20, 40 << 20  # of memory, whatever the model

@@ -23,7 +23,7 @@ def _given_settings(status: Status) -> dict[str, str]:
 def setup_of(status: Status, own: Collection[str] = ()) -> RunSetup | None:
     """Returns None until enough is timed. A joined site names its `own` learners, whose links must be among that.
 
-    Each learner is a site with the rates that it gets of the links on its way, so the first site's are unlimited.
+    Each learner is a site with its share of the bandwidth along its path, so the first site's are unlimited.
     """
     # In a continued run, a learner may begin by replaying the unmerged steps of a snapshot, which take no time.
     settled = _SETTLED_AFTER + (2 * int(status["settings"]["sync_every"]) if status.get("epoch", 1) > 1 else 0)

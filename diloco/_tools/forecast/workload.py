@@ -56,7 +56,7 @@ class Workload:
 
 @dataclass(frozen=True)
 class Site:
-    """The rates are those of its link as it is sold, in bytes per second."""
+    """The bandwidths are the nominal ones of its link, in bytes per second."""
 
     up: float
     down: float

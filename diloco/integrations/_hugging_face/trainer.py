@@ -189,7 +189,7 @@ class JoinedTrainer:
             return
         if self.loader is not None and (position := Path(checkpoint, POSITION)).exists():
             self.loader.load_state_dict(json.loads(position.read_text()))
-        # DeepSpeed has loaded its groups already, and a new scheduler would leave its first rate in them.
+        # DeepSpeed has loaded its groups already, and a new scheduler would leave its first learning rate in them.
         groups = self.trainer.optimizer.param_groups if self.trainer.is_deepspeed_enabled else []
         loaded = [dict(group) for group in groups]
         optimizer = self.wrapper()

@@ -17,7 +17,7 @@ def sets_rate(node: ast.AST) -> bool:
 
 
 def methods_that_set_rate(kind: type, counter: str) -> Iterator[str]:
-    """Yields the names of the methods that read this attribute and set a rate."""
+    """Yields the names of the methods that read this attribute and set a learning rate."""
     for name in dir(kind):
         with suppress(AttributeError, OSError, SyntaxError):  # It has no source.
             if not inspect.isfunction(method := inspect.getattr_static(kind, name)):

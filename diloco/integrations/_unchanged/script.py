@@ -1,4 +1,4 @@
-"""The life of an unchanged script in one rank: before its training, during it, and afterwards."""
+"""The lifecycle of an unchanged script in one rank: before its training, during it, and afterwards."""
 
 from __future__ import annotations
 

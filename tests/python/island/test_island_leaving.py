@@ -23,7 +23,7 @@ def assert_all_is_merged(run, syncer):
 @pytest.mark.parametrize("how", ["ddp", "fsdp"])
 def test_no_token_is_lost(run, ranks, cleanup, how, signalled):
     syncer = run.syncer(**SETTINGS)
-    job = ranks("until_sent_home", 2, how=how, syncer=syncer.endpoint, learner_id="a", ledger_dir=str(run.ledgers))
+    job = ranks("until_drained", 2, how=how, syncer=syncer.endpoint, learner_id="a", ledger_dir=str(run.ledgers))
     cleanup.callback(job.end)
     syncer.wait_merges("a", 4, start=0)
     pids = [job.pid(rank) for rank in signalled]
@@ -41,7 +41,7 @@ def test_no_token_is_lost(run, ranks, cleanup, how, signalled):
 def test_sigterm_to_torchrun_loses_no_token(run, cleanup):
     syncer = run.syncer(**SETTINGS)
     options = {"syncer": syncer.endpoint, "learner_id": "a", "ledger_dir": str(run.ledgers)}
-    job = TorchrunJob("until_sent_home", 2, how="fsdp", workers=1, **options)
+    job = TorchrunJob("until_drained", 2, how="fsdp", workers=1, **options)
     cleanup.callback(job.close)
     job.every("joined", timeout_s=120)
     syncer.wait_merges("a", 4, start=0)
@@ -70,7 +70,7 @@ def test_ranks_that_make_no_more_steps_end_by_the_signal(syncer, ranks, cleanup)
 
 def test_a_delivery_that_fails_is_said(syncer, ranks, cleanup):
     server = syncer(**SETTINGS)
-    job = ranks("until_sent_home", 2, how="fsdp", syncer=server.endpoint, learner_id="a")
+    job = ranks("until_drained", 2, how="fsdp", syncer=server.endpoint, learner_id="a")
     cleanup.callback(job.end)
     server.wait_merges("a", 1, start=0)
     server.kill()
@@ -80,7 +80,7 @@ def test_a_delivery_that_fails_is_said(syncer, ranks, cleanup):
 
 def test_sigterm_ends_a_hold_of_lockstep(syncer, ranks, cleanup):
     server = syncer(mode="lockstep", overlap_steps=0, sync_every=4, num_fragments=1, min_quorum=2)
-    job = ranks("until_sent_home", 2, how="ddp", syncer=server.endpoint)
+    job = ranks("until_drained", 2, how="ddp", syncer=server.endpoint)
     cleanup.callback(job.end)
     job.every("joined")
     while server.status()["learners"][0]["clock"] < 4:

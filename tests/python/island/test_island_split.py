@@ -77,7 +77,7 @@ def test_optimizer_state_passes_from_one_such_island_to_another(syncer, start):
 
 def test_sigterm_to_one_rank_loses_no_token(syncer, start):
     live = syncer(**SETTINGS | {"sync_every": 12})
-    job = start("until_sent_home", 2, live, how="split", learner_id="a")
+    job = start("until_drained", 2, live, how="split", learner_id="a")
     live.wait_merges("a", 4, start=0)
     os.kill(job.pid(1), signal.SIGTERM)
     assert [ended["status"] for ended in job.every("exited")] == [0, -signal.SIGTERM]

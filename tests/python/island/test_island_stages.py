@@ -66,7 +66,7 @@ def test_a_pipeline_resumes_with_the_work_that_was_not_merged(ranks, tmp_path):
 
 
 def test_a_pipeline_recovers_from_a_pipeline_and_from_a_snapshot(ranks, tmp_path):
-    def send_home(syncer, job, name):
+    def drain(syncer, job, name):
         job.every("trained")
         diloco.ctl(syncer.endpoint, "drain", learner=name)
         job.finish()
@@ -83,8 +83,8 @@ def test_a_pipeline_recovers_from_a_pipeline_and_from_a_snapshot(ranks, tmp_path
         late = ranks("pipeline_recovers", 2, syncer=syncer.endpoint, steps=0, learner_id="late")
         assert {one["source"] for one in late.every("recovered")} == {"donor"}
         assert state(late.every("recovered")) == state(trained)
-        send_home(syncer, late, "late")
-        send_home(syncer, donor, "donor")
+        drain(syncer, late, "late")
+        drain(syncer, donor, "donor")
     with diloco.Syncer(**QUICK, from_snapshot=tmp_path / "snapshot") as syncer:
         again = ranks(
             "pipeline_recovers",
@@ -96,7 +96,7 @@ def test_a_pipeline_recovers_from_a_pipeline_and_from_a_snapshot(ranks, tmp_path
         )
         assert {one["source"] for one in again.every("recovered")} == {"snapshot"}
         assert state(again.every("recovered")) == state(trained)
-        send_home(syncer, again, "donor")
+        drain(syncer, again, "donor")
 
 
 UNFIT = {

@@ -8,7 +8,7 @@ import pytest
 from diloco._base.light import light
 from diloco._launcher.clusters import kubernetes, local, slurm
 from diloco._launcher.clusters.cores import divide
-from diloco._launcher.clusters.placement import Placement, Seat, island_command
+from diloco._launcher.clusters.placement import Placement, Slot, island_command
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import kernels
 
@@ -81,15 +81,15 @@ def test_a_job_asks_for_gpus_only_once(sbatch, adds_its_own, asked):
 def test_no_step_demands_the_gpus_of_the_whole_job(monkeypatch):
     monkeypatch.setattr(slurm, "_ask", lambda *words: "n1 n2" if "hostnames" in words else "NodeAddr=127.0.0.1")
     os.environ |= {"SLURM_JOB_NODELIST": "n[1-2]", "SLURMD_NODENAME": "n1", "SLURM_GPUS": "16"}
-    seats = slurm.placement(options()).seats
-    assert len(seats) == 2 and not any("SLURM_GPUS" in os.environ | seat.variables for seat in seats)
+    slots = slurm.placement(options()).slots
+    assert len(slots) == 2 and not any("SLURM_GPUS" in os.environ | slot.variables for slot in slots)
 
 
 @pytest.mark.parametrize(("hip", "gpus", "shares"), [("7.0", None, "4 5"), ("7.0", 0, " "), (None, None, "0 1")])
 def test_rocms_variable_is_divided_among_the_learners(hip, gpus, shares, monkeypatch):
     monkeypatch.setattr(local, "torch_versions", lambda: {"hip": hip})
     os.environ |= {"HIP_VISIBLE_DEVICES": "4,5", "CUDA_VISIBLE_DEVICES": "0,1"}
-    given = [os.environ | seat.variables for seat in local.placement(options(gpus=gpus)).seats]
+    given = [os.environ | slot.variables for slot in local.placement(options(gpus=gpus)).slots]
     assert " ".join(one["CUDA_VISIBLE_DEVICES"] for one in given) == shares
     assert ("HIP_VISIBLE_DEVICES" in given[0]) == (hip is None)
 
@@ -97,5 +97,5 @@ def test_rocms_variable_is_divided_among_the_learners(hip, gpus, shares, monkeyp
 def test_a_torch_for_rocm_is_not_sent_to_cuda(monkeypatch, tmp_path):
     monkeypatch.setattr(light, "CUDA_KERNELS", False)
     monkeypatch.setattr(kernels, "torch_versions", lambda: {"hip": "7.0", "cuda": None})
-    said = kernels.missing_kernels(options(), Placement([Seat(variables={"CUDA_VISIBLE_DEVICES": "0"})], tmp_path))
+    said = kernels.missing_kernels(options(), Placement([Slot(variables={"CUDA_VISIBLE_DEVICES": "0"})], tmp_path))
     assert "AMD" in said and not re.search("CUDA|nvcc|pip", said)

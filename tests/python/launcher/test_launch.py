@@ -259,7 +259,7 @@ def test_each_learner_gets_its_share_of_the_gpus(monkeypatch: pytest.MonkeyPatch
     def shares(visible: str, learners: int, ranks: int, gpus: int | None = None) -> list[str]:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
         options = LaunchOptions([], "", learners, ranks, shards=1, gpus=gpus, max_restarts=0, stop_s=1)
-        return [seat.variables["CUDA_VISIBLE_DEVICES"] for seat in local.placement(options).seats]
+        return [slot.variables["CUDA_VISIBLE_DEVICES"] for slot in local.placement(options).slots]
 
     assert shares("4,5, 6,7,GPU-a", 2, 2) == ["4,5", "6,7"]
     assert shares("0,1,2,3", 2, 1) == ["0,1", "2,3"]

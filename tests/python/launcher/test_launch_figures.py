@@ -37,7 +37,7 @@ def test_figures_of_all_sites_reach_the_history_and_the_snapshots(program, tmp_p
         return program("launch", "--learners", 1, *words, "train.py", module="diloco", cwd=tmp_path)
 
     def figures():
-        return json.loads(RunDirectory(out).of_page("history.json").read_text())["curves"]["figures"]
+        return json.loads(RunDirectory(out).of_dashboard("history.json").read_text())["curves"]["figures"]
 
     words = ["--listen", "127.0.0.1:0", "--shards", 2, "--setting", "sync_every=8", "--out", "run"]
     words += ["--setting", "num_fragments=2", "--max-tokens", 10**9]

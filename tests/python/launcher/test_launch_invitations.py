@@ -16,7 +16,7 @@ from diloco._C_light import LearnerState
 from diloco._launcher.core.contact import Contact, reason
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import Observation, Silence
-from diloco._launcher.core.guests import Guests
+from diloco._launcher.core.remote_sites import RemoteSites
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import rotation
@@ -123,12 +123,12 @@ def test_a_site_gives_up_only_after_a_lasting_refusal_or_silence() -> None:
     [(True, False, 0, True), (False, False, 9, True), (False, False, 301, False), (False, True, 1, False)],
 )
 def test_a_run_without_a_budget_waits_a_while_for_a_vanished_site(connected, finished, silent_s, waits) -> None:
-    guests = Guests(context := Context(LaunchOptions([], "", 1, 1, 1, None, None, 60), in_pod=False))
+    remote = RemoteSites(context := Context(LaunchOptions([], "", 1, 1, 1, None, None, 60), in_pod=False))
     context.observe(
         Observation(answer=View({"lyon.learner-0": LearnerState("1", 5, connected, finished, True, silent_s)})), 0
     )
-    guests.observe({})
-    assert guests.may_train() == ["lyon.learner-0"] * waits
+    remote.observe({})
+    assert remote.may_train() == ["lyon.learner-0"] * waits
 
 
 def test_a_log_stays_bounded_and_keeps_its_end(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -7,13 +7,13 @@ import pytest
 from launch import run_diloco
 
 from diloco._base.light import light
-from diloco._launcher.clusters.placement import Placement, Seat
+from diloco._launcher.clusters.placement import Placement, Slot
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import kernels
 
 ROOT = Path(__file__).resolve().parents[3]
-ON_CPU, ON_GPU = (Placement([Seat(variables={"CUDA_VISIBLE_DEVICES": gpus})], Path()) for gpus in ("", "0"))
-IN_POD, ON_SLURM = Placement([], Path(), in_pod=True), Placement([Seat(["srun"])], Path())
+ON_CPU, ON_GPU = (Placement([Slot(variables={"CUDA_VISIBLE_DEVICES": gpus})], Path()) for gpus in ("", "0"))
+IN_POD, ON_SLURM = Placement([], Path(), in_pod=True), Placement([Slot(["srun"])], Path())
 
 
 def warning(placement: Placement, **changes: Any) -> str:

@@ -24,7 +24,7 @@ def options(**changes):
 
 def gpus(**changes):
     placement = local.placement(options(**changes))
-    return [seat.variables["CUDA_VISIBLE_DEVICES"] for seat in placement.seats], placement.shard_gpus
+    return [slot.variables["CUDA_VISIBLE_DEVICES"] for slot in placement.slots], placement.shard_gpus
 
 
 def test_each_shard_gets_a_gpu_that_no_learner_has():
@@ -51,7 +51,7 @@ def test_the_advice_to_share_gpus_works_and_a_gpu_twice_in_one_learner_is_refuse
 def test_shards_and_ranks_divide_the_cores(changes, of_shard, of_rank):
     placement = local.placement(options(**changes))
     assert f"--merge-threads {of_shard} " in " ".join(syncer_command(options(**changes), placement, 1, Ports(0)))
-    assert {seat.variables["OMP_NUM_THREADS"] for seat in placement.seats} == {str(of_rank)}
+    assert {slot.variables["OMP_NUM_THREADS"] for slot in placement.slots} == {str(of_rank)}
     assert not placement.cores.warning
 
 
@@ -68,10 +68,10 @@ def test_on_slurm_the_syncer_can_have_a_node_of_its_own(changes, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_NODELIST", "n[1-3]")
     monkeypatch.setenv("SLURMD_NODENAME", "n1")
     placement = slurm.placement(options(**changes))
-    assert re.findall(r"--nodelist=(\w+)", str(placement.seats)) == ["n2", "n3"]
+    assert re.findall(r"--nodelist=(\w+)", str(placement.slots)) == ["n2", "n3"]
     assert placement.cores.of_shard == 32
     shared = slurm.placement(options(gpus=2))
-    assert (shared.cores.of_shard, [seat.variables for seat in shared.seats]) == (16, [{"OMP_NUM_THREADS": "16"}, {}])
+    assert (shared.cores.of_shard, [slot.variables for slot in shared.slots]) == (16, [{"OMP_NUM_THREADS": "16"}, {}])
 
 
 def test_on_slurm_bind_names_the_node_and_the_ports_behind_a_public_address(monkeypatch):

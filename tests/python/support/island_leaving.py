@@ -12,7 +12,7 @@ import diloco
 
 
 @program
-def until_sent_home(how: str, syncer: str, workers: int = 0, **options: Any) -> None:
+def until_drained(how: str, syncer: str, workers: int = 0, **options: Any) -> None:
     diloco.leave_on_sigterm(20.0)
     model = shard(make_model(how), how)
     opt = wrap(model, how, "fused", syncer, **options)

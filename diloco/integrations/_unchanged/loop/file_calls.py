@@ -33,15 +33,15 @@ _NATIVE = ("posix", "_io")  # The import system calls these modules.
 class FileCalls:
     """Replaces the functions. Until a script is known to have a loop, it only watches open().
 
-    Making a folder that exists or removing a file that does not is no error, if another learner or an earlier life may
-    have done it already.
+    Making a folder that exists or removing a file that does not is no error, if another learner or an earlier
+    incarnation may have done it already.
     """
 
     def __init__(self, files: Files) -> None:
         self._files, self._hooks = files, ExitStack()
-        self._of_earlier_lives = set(files.noted())
+        self._from_before_restart = set(files.noted())
         self._hook(builtins, "open", self._open)
-        if self._of_earlier_lives:
+        if self._from_before_restart:
             self.replace_all()
 
     def replace_all(self) -> None:
@@ -130,7 +130,7 @@ class FileCalls:
         if more == (0o700,) and not os.path.lexists(given):  # as tempfile creates a folder
             self._files.exempt(_absolute(given))
         place = self.destination(given)
-        may_exist = place is not given or _absolute(given) in self._of_earlier_lives
+        may_exist = place is not given or _absolute(given) in self._from_before_restart
         with suppress(FileExistsError) if may_exist else nullcontext():
             call(place, *more, **named)
 
@@ -139,7 +139,7 @@ class FileCalls:
             if call.__name__ == "rmdir" and view.entries(path, self._files.unlisted):
                 raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), given)
             view.remove(path)
-        elif os.path.lexists(path) or not (self._of_earlier_lives and path in self._files.noted()):
+        elif os.path.lexists(path) or not (self._from_before_restart and path in self._files.noted()):
             call(given, *more, **named)
 
     def _move(self, call: _Call, given: Any, /, dst: Any, **named: Any) -> None:

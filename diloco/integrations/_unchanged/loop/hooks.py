@@ -38,7 +38,7 @@ class LoopHooks:
         self._prepared: list[_Prepared] = []
         self._loop: LoopDriver | None = None
         self._joined: object = None  # the loop's statement, its frame and its plain loader
-        self._outside: list[Statement] = []  # the loops that prepare an optimizer in each pass, as over folds
+        self._outside: list[Statement] = []  # the loops that prepare an optimizer in each iteration, as over folds
         self._was_left = False
         after_import("accelerate.accelerator", self._change_accelerator)
         after_import("accelerate.data_loader", self._change_loaders)

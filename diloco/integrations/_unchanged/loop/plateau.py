@@ -13,7 +13,7 @@ _ENTRIES_PER_BATCH = 50
 
 
 class Plateau:
-    """Follows since when the figures by which a loop stops, such as its best loss, have stood still."""
+    """Tracks for how long the metrics by which a loop stops early, such as its best loss, have not changed."""
 
     def __init__(
         self,
@@ -21,7 +21,7 @@ class Plateau:
     ) -> None:
         self._variables = variables
         self._evaluated: SyncMark | None = None
-        self._figures: dict[str, tuple[float, SyncMark | None]] = {}  # each with the moment when it got its value
+        self._metrics: dict[str, tuple[float, SyncMark | None]] = {}  # each with the moment when it got its value
         self._unpaid = 0  # the entries that the last look has read, less those allowed since
         self.is_within_sync = False  # whether some fragments have been merged since then, but not all
 
@@ -37,14 +37,14 @@ class Plateau:
     def after_evaluation(self) -> None:
         variables = self._variables()
         self._unpaid = sum(len(one) for one in variables.values() if isinstance(one, list | dict))
-        figures, now = dict(_figures(variables)), self._evaluated
-        still = {name: one for name, one in self._figures.items() if one[0] == figures.get(name)}
-        self._figures = {name: (value, now) for name, value in figures.items()} | still
+        metrics, now = dict(_metrics(variables)), self._evaluated
+        still = {name: one for name, one in self._metrics.items() if one[0] == metrics.get(name)}
+        self._metrics = {name: (value, now) for name, value in metrics.items()} | still
         merged = [since.part_merged_until(now) for _, since in still.values() if since and now]
         self.is_within_sync = 0 < max(merged, default=0) < 1
 
 
-def _figures(variables: dict[str, Any]) -> Iterator[tuple[str, float]]:
+def _metrics(variables: dict[str, Any]) -> Iterator[tuple[str, float]]:
     """Yields the numbers, and for each list of numbers the extreme that is farther from its first entry."""
     for name, value in variables.items():
         if _is_number(value):

@@ -85,7 +85,7 @@ class Variables:
         }
 
     def replay_histories(self, values: dict[str, Any]) -> None:
-        """Gives the lists from which the script decides to stop the entries that they had in an earlier life."""
+        """Gives the lists from which the script decides to stop the entries that they had before the restart."""
         for name, now in self._deciding().items():
             if isinstance(now, list | deque) and isinstance(then := values.get(name), list) and len(then) >= len(now):
                 self.set(name, _plain(then[: len(now)]))

@@ -10,7 +10,7 @@ from .syncer import Shard
 DONE, FAILED = Ending(Outcome.FINISHED), Ending(Outcome.FAILED, "no answer")
 
 
-class Guest(Shard):
+class HostedShard(Shard):
     """The process of a shard at a host."""
 
     def __init__(self, site, role):
@@ -58,19 +58,19 @@ class Guest(Shard):
 class Hosting:
     def __init__(self, site):
         self.site, self.world, self.syncer = site, site.world, site.syncer
-        self.files, self.roles, self.guests = {}, {}, {}  # by assignment, and the other two by process
+        self.files, self.roles, self.hosted_shards = {}, {}, {}  # by assignment, and the other two by process
 
     @property
     def listening(self):
-        return {name: guest.address for name, guest in self.guests.items()}
+        return {name: hosted_shard.address for name, hosted_shard in self.hosted_shards.items()}
 
     def tick(self):
-        for name, guest in list(self.guests.items()):
-            if guest.terminated:
-                guest.stop()
+        for name, hosted_shard in list(self.hosted_shards.items()):
+            if hosted_shard.terminated:
+                hosted_shard.stop()
                 self.site.end(name, Outcome.FINISHED)
-            elif guest.leased_until is not None and not guest.may_merge:
-                guest.store(at_exit=True)
+            elif hosted_shard.leased_until is not None and not hosted_shard.may_merge:
+                hosted_shard.store(at_exit=True)
                 self.site.end(name, Outcome.FAILED)
         for index, role in list(self.syncer.parked.items()) if not self.site.joins else ():
             if role is None:  # It was told to end.
@@ -79,17 +79,17 @@ class Hosting:
     def start(self, name):
         """Starts a shard's process, unless that is one which merges at the first site."""
         role, index = self.roles.get(name, Role()), self.site.options.shard_names.index(name)
-        assert name not in self.guests and (self.site.joins or index not in self.syncer.parked)
+        assert name not in self.hosted_shards and (self.site.joins or index not in self.syncer.parked)
         if self.site.joins:
-            self.guests[name] = Guest(self.site, role)
+            self.hosted_shards[name] = HostedShard(self.site, role)
         elif role.parked:
             self.syncer.parked[index] = role
         return self.site.joins or role.parked
 
     def terminate(self, name):
         index = self.site.options.shard_names.index(name)
-        if guest := self.guests.get(name):
-            guest.terminated = True
+        if hosted_shard := self.hosted_shards.get(name):
+            hosted_shard.terminated = True
         elif not self.site.joins and index in self.syncer.parked:
             self.syncer.parked[index] = None
 
@@ -108,9 +108,9 @@ class Hosting:
                 syncer.marked.pop(assignment.shard, None)
                 return DONE
             case events.GrantLease((assignment, until)):
-                guest = syncer.host_of(assignment.shard)
-                if guest and guest.assignment == assignment and not world.loses(("orders", site.name)):
-                    guest.leased_until = until
+                hosted_shard = syncer.host_of(assignment.shard)
+                if hosted_shard and hosted_shard.assignment == assignment and not world.loses(("orders", site.name)):
+                    hosted_shard.leased_until = until
                     syncer.leased.add(assignment)
             case events.ExportCopy():
                 site.outdated_model = dict(syncer.last_copy)
@@ -130,13 +130,13 @@ class Hosting:
             rules.outdated_files_are_not_copied(syncer, index)
             self.files[action.assignment] = syncer.stored[index]
         elif isinstance(action, events.FetchShard):
-            guest = next((one for one in syncer.guests if one.address == action.address), None)
-            if not (guest and guest.is_parked and guest.on_disk is not None) or guest.site.cut:
+            hosted_shard = next((one for one in syncer.hosted_shards if one.address == action.address), None)
+            if not (hosted_shard and hosted_shard.is_parked and hosted_shard.on_disk is not None) or hosted_shard.site.cut:
                 return FAILED
             if self.world.has("full disk"):
                 return FAILED
             assert index not in syncer.shards
-            syncer.stored[index] = guest.on_disk
+            syncer.stored[index] = hosted_shard.on_disk
             syncer.renewed.add(action.assignment)
         elif isinstance(action, events.RestoreShard):
             if self.world.has("full disk") or index not in syncer.last_copy:

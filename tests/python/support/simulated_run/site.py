@@ -70,7 +70,7 @@ class Site:
     @property
     def shard_processes(self):
         of_first = [] if self.joins else [*self.syncer.shards, *self.syncer.parked]
-        return [*self.hosting.guests, *(self.options.shard_names[index] for index in of_first)]
+        return [*self.hosting.hosted_shards, *(self.options.shard_names[index] for index in of_first)]
 
     @property
     def idle(self):
@@ -120,7 +120,7 @@ class Site:
         if name == FETCH:
             return []
         index = self.options.shard_names.index(name)
-        shard = self.hosting.guests.get(name) if self.joins else self.syncer.shards.get(index)
+        shard = self.hosting.hosted_shards.get(name) if self.joins else self.syncer.shards.get(index)
         is_in_peace = how is Outcome.FINISHED and self.machine and not (self.signals or self.machine.failures)
         if not shard or shard.steps is None or (is_in_peace and not (self.world.plan.hosts and shard.unstored)):
             return []
@@ -129,7 +129,7 @@ class Site:
     def end(self, name, how):
         self.world.note(self, name, how)
         self.world.ledger.destroyed.update(self._lost_with(name, how))
-        if self.hosting.guests.pop(name, None):
+        if self.hosting.hosted_shards.pop(name, None):
             self.syncer.view = None
         elif name in self.options.shard_names:
             index = self.options.shard_names.index(name)

@@ -101,13 +101,13 @@ class Syncer:
         self.view = None  # what the shards that are awake would answer
 
     @property
-    def guests(self):
-        return [guest for site in self.world.sites for guest in site.hosting.guests.values()]
+    def hosted_shards(self):
+        return [hosted_shard for site in self.world.sites for hosted_shard in site.hosting.hosted_shards.values()]
 
     def host_of(self, index):
         """Returns the process to which the first site sends the clients of a shard, if they get there."""
         role = self.parked.get(index)
-        found = (one for one in self.guests if one.address == role.moved_to) if role and role.moved_to else ()
+        found = (one for one in self.hosted_shards if one.address == role.moved_to) if role and role.moved_to else ()
         return next((one for one in found if not (one.is_parked or one.site.cut)), None)
 
     @property
@@ -121,7 +121,7 @@ class Syncer:
     @property
     def merging(self):
         hosted = {
-            one.index: one for one in self.guests if self.marked.get(one.index) == one.assignment and not one.is_parked
+            one.index: one for one in self.hosted_shards if self.marked.get(one.index) == one.assignment and not one.is_parked
         }
         return hosted | self.shards
 
@@ -158,9 +158,9 @@ class Syncer:
             shard.tick(
                 [one for one in learners if shard in self.reached_by(one.site)] if shard.assignment else learners
             )
-        for guest in self.guests:
-            if guest not in shards and not self.world.has(("frozen", guest.index)):
-                guest.tick([])
+        for hosted_shard in self.hosted_shards:
+            if hosted_shard not in shards and not self.world.has(("frozen", hosted_shard.index)):
+                hosted_shard.tick([])
         self.trained |= {one.name for one in learners if one.sent and one.step}
         self.view = self._view(shards) if shards else None
 

@@ -11,7 +11,7 @@ from diloco._launcher.core.view import LEFT, QUIET_S, STORING, Steps, site_of
 SILENT_S = 40.0
 
 
-class Guests:
+class RemoteSites:
     """Remembers the other sites and the pods itself, because a restarted syncer forgets them."""
 
     def __init__(self, context: Context) -> None:
