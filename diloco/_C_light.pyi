@@ -16,11 +16,11 @@ MOST_OPEN_REQUESTS: Final[int]
 PIECE_BYTES: Final[int]
 TO_THE_END: Final[int]
 WRITTEN_PIECE_BYTES: Final[int]
-LONGEST_FIGURE_NAME: Final[int]
-MOST_FIGURE_NAMES: Final[int]
+LONGEST_METRIC_NAME: Final[int]
+MOST_METRIC_NAMES: Final[int]
 PROTOCOL_VERSION: Final[int]
 PYBIND11_INTERNALS_VERSION: Final[int]
-RECENT_FIGURES: Final[int]
+RECENT_METRICS: Final[int]
 ZMQ_VERSION: Final[str]
 
 # wire/control_messages.h defines and explains the classes from here to ShardState.
@@ -370,8 +370,8 @@ def give_order(
     timeout_s: float,
     keys: tuple[str, str],
 ) -> str: ...
-def send_figures(
-    endpoint: str, incarnation: int, figures: list[tuple[str, int, float]], timeout_s: float, keys: tuple[str, str]
+def send_metrics(
+    endpoint: str, incarnation: int, metrics: list[tuple[str, int, float]], timeout_s: float, keys: tuple[str, str]
 ) -> str: ...
 def run_syncer_program(arguments: list[str]) -> int: ...
 def parse_count(text: str) -> int | None: ...

@@ -81,7 +81,7 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
             `add_tokens()` for every micro-batch. Without either, a loop over a loader counts its samples, and any
             other its steps.
         scale_like: How the preset scales the step of an optimizer that it does not know. "rate" scales only the
-            learning rate. "adam" also shortens the first of the `betas`, "muon" a momentum that is a mean of the
+            learning rate. "adam" also lowers the first of the `betas`, "muon" a momentum that is a mean of the
             gradients or is normalised, and "sgd" one that is their sum.
         **options: The keyword arguments of `Learner`. Float32 master weights of a 16-bit model are usually found
             without `masters=` (docs/reference/optimizers.md).
@@ -514,13 +514,12 @@ class DiLoCoOptimizer(Optimizer, LoopCalls):
         self._pending_tokens += token_count(n)
 
     def report_loss(self, loss: float | torch.Tensor) -> None:
-        """Reports a training loss for the syncer's page, its metrics and `diloco status --watch`; see
-        Learner.report_loss()."""
+        """Reports a training loss for the dashboard and `diloco status --watch`; see Learner.report_loss()."""
         if self._learner is not None:
             self._learner.report_loss(loss)
 
     def report(self, name: str, value: float | torch.Tensor) -> None:
-        """Reports a named figure, such as the held-out loss of the global weights; see Learner.report()."""
+        """Reports a metric, such as the held-out loss of the global weights; see Learner.report()."""
         if self._learner is not None:
             self._learner.report(name, value)
         elif self._to_join is not None:

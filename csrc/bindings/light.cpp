@@ -1,4 +1,4 @@
-// diloco._C_light: what the command line needs without torch. That is settings, keys, codes, status, orders, stored state, downloads and
+// diloco._C_light: what the command line needs without torch. That is settings, keys, codes, status, commands, stored state, downloads and
 // the syncer's program.
 #include <pybind11/stl.h>
 #include <pybind11/stl/filesystem.h>
@@ -23,7 +23,7 @@
 #include "diloco/base/codes.h"
 #include "diloco/base/cores.h"
 #include "diloco/base/version.h"
-#include "diloco/client/send_figures.h"
+#include "diloco/client/send_metrics.h"
 #include "diloco/client/status_query.h"
 #include "diloco/forecast/forecast.h"
 #include "diloco/rule/inner.h"
@@ -53,20 +53,20 @@ std::string order(const std::string& endpoint, const std::string& name, std::map
                   double within_s, std::string id, double timeout_s, const PyKeys& keys) {
   Ctl ctl{std::move(id), Order::kSet, std::move(settings), std::move(learner), within_s};
   while (order_name(ctl.order) != name) {
-    if (ctl.order == kLastOrder) throw ConfigError("unknown order '" + name + "'");
+    if (ctl.order == kLastOrder) throw ConfigError("unknown command '" + name + "'");
     ctl.order = static_cast<Order>(static_cast<int>(ctl.order) + 1);
   }
   return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
 }
 
-std::string deliver_figures(const std::string& endpoint, Incarnation incarnation,
-                            const std::vector<std::tuple<std::string, std::uint64_t, double>>& figures, double timeout_s,
+std::string deliver_metrics(const std::string& endpoint, Incarnation incarnation,
+                            const std::vector<std::tuple<std::string, std::uint64_t, double>>& metrics, double timeout_s,
                             const PyKeys& keys) {
   FigureReport report;
-  for (const auto& [name, tokens, value] : figures) {
-    report.figures.push_back({name, tokens, std::isfinite(value) ? std::optional(value) : std::nullopt});
+  for (const auto& [name, tokens, value] : metrics) {
+    report.metrics.push_back({name, tokens, std::isfinite(value) ? std::optional(value) : std::nullopt});
   }
-  return send_figures(endpoint, incarnation, report, timeout_s, key_files(keys));
+  return send_metrics(endpoint, incarnation, report, timeout_s, key_files(keys));
 }
 
 std::string update_view(watch::RunView& view, const std::vector<std::pair<std::string, std::string>>& statuses_and_errors, double now) {
@@ -145,9 +145,9 @@ void bind_light(py::module_& m) {
   m.attr("PYBIND11_INTERNALS_VERSION") = PYBIND11_INTERNALS_VERSION;
   m.attr("ZMQ_VERSION") = zmq_version_text();
   m.attr("CUDA_KERNELS") = has_cuda_kernels();
-  m.attr("MOST_FIGURE_NAMES") = kMostFigureNames;
-  m.attr("LONGEST_FIGURE_NAME") = kLongestFigureName;
-  m.attr("RECENT_FIGURES") = kRecentFigures;
+  m.attr("MOST_METRIC_NAMES") = kMostMetricNames;
+  m.attr("LONGEST_METRIC_NAME") = kLongestMetricName;
+  m.attr("RECENT_METRICS") = kRecentMetrics;
   bind_settings(m);
   bind_codes(m);
   bind_control(m);
@@ -167,7 +167,7 @@ void bind_light(py::module_& m) {
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
-  m.def("send_figures", &deliver_figures, py::arg("endpoint"), py::arg("incarnation"), py::arg("figures"), py::arg("timeout_s"),
+  m.def("send_metrics", &deliver_metrics, py::arg("endpoint"), py::arg("incarnation"), py::arg("metrics"), py::arg("timeout_s"),
         py::arg("keys"), GilFree());
   bind_records<forecast::FragmentLoad, forecast::SiteSetup, forecast::RunSetup, forecast::SiteOutcome, forecast::RunOutcome>(m);
   m.def("forecast", &forecast_run, py::arg("setup"));

@@ -1,4 +1,4 @@
-"""Describes how a script trains. The page compares that among learners, and a launched one with its last start."""
+"""Describes how a script trains. That is compared among learners, and with a launched one's last start."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class ScriptReporter:
             self._before = dict(json.loads(self._file.read_text())) if self._file else {}
 
     def attach(self, optimizer: Optimizer) -> None:
-        """Notes the optimizer's first options. After any step its rate is left out, since a schedule may move it."""
+        """Notes the optimizer's first options. After any step `lr` is left out, since a scheduler may change it."""
         self._first = {
             key: _of_groups(optimizer, key) for key in (*_OPTIONS, *(() if has_stepped(optimizer) else ("lr",)))
         }

@@ -46,7 +46,7 @@ def give(
     what = what or []
     if command not in _COMMANDS and (Path(command).is_dir() or (what and what[0] in _COMMANDS)):
         if syncer != _DEFAULT:
-            raise ValueError(f"expected a directory or --syncer, got both {command} and {syncer}; leave out one of them")
+            raise ValueError(f"expected a directory or --syncer, got {command} and {syncer}; leave out one of them")
         syncer, (command, *what) = command, what or [""]
     settings, learner = _arguments(command, what)
     target = find(syncer, key_file, syncer_key_file, timeout_s)

@@ -206,7 +206,7 @@ def launch(
         typer.Option(min=1, max=86400, metavar="S", help="How long a cluster must leave for saving, after --stop-s."),
     ] = 120.0,
     http: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="The address of the page and metrics. Shard N uses PORT + N.")
+        str, typer.Option(metavar="HOST:PORT", help="The address of the dashboard and /metrics. Shard N uses PORT + N.")
     ] = "127.0.0.1:0",
     http_public: Annotated[
         bool, typer.Option("--http-public", help="Allow an --http address that others can reach; HTTP has no keys.")
@@ -254,7 +254,7 @@ def launch(
         ),
     ] = None,
     alone_s: Annotated[
-        float, typer.Option(min=1, metavar="S", help="With --join: how long the site trains while the syncer is away.")
+        float, typer.Option(min=1, metavar="S", help="With --join: how long the site trains while the syncer is unreachable.")
     ] = 21600.0,
     take_over: Annotated[
         bool,

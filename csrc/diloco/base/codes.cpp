@@ -104,9 +104,9 @@ std::span<const CodeInfo> codes_table() {
       {"no-budget", kQuality, "The run has no token budget, or a learner does not know it yet.",
        "Launch the first site with `--max-tokens`."},
       {"argument-replaced", kRoutine, "The launcher has replaced an argument of the script.", "No action is needed."},
-      {"figure-dropped", kOther, "A figure that the script has reported is not shown.",
-       "Keep to the [limits of figures](status.md#figures), and report before the learner closes."},
-      {"figure-not-finite", kOther, "A figure that the script has reported is NaN or Inf.",
+      {"figure-dropped", kOther, "A metric that the script has reported is not shown.",
+       "Keep to the [limits on metrics](status.md#reported-metrics), and report before the learner closes."},
+      {"figure-not-finite", kOther, "A metric that the script has reported is NaN or Inf.",
        "Check that the evaluation has data. If the training loss has risen too, [go "
        "back](../guides/stages.md#go-back-after-a-divergence)."},
       // Data
@@ -254,7 +254,7 @@ std::span<const CodeInfo> codes_table() {
        "Launch with a larger `payload_memory_bytes`, or begin a new run with a larger `num_fragments`."},
       {"refused-stale-syncer", kOther, "The learner has trained weights that this syncer does not descend from, and keeps retrying.",
        "Start the syncer with the run's state directory. To give the trained weights up, restart the learner instead."},
-      // Files and orders
+      // Files and control commands
       {"storage-failed", kOther, "The state directory cannot be written.",
        "Make room or repair the disk, and keep the syncer running meanwhile."},
       {"storage-recovered", kOther, "The state directory is being written again.", "No action is needed."},
@@ -269,11 +269,11 @@ std::span<const CodeInfo> codes_table() {
       {"event-log-failed", kOther, "Lines of the event log are lost.",
        "Make room on the disk. The weights are not affected, but `diloco audit` will fail for this run."},
       {"capture-ended", kOther, "No more contributions are captured for a replay.", "Give the next capture more room."},
-      {"history-failed", kOther, "The history of the run's page cannot be read or kept.",
-       "Make room on the disk. Only the page's curves and the report are affected."},
+      {"history-failed", kOther, "The history of the run's dashboard cannot be read or kept.",
+       "Make room on the disk. Only the dashboard's curves and the report are affected."},
       {"order-refused", kOther, "The syncer has refused a control command.",
        "Give [control commands](../guides/operate.md#control-it) at the first site, and change only settings that are marked as live."},
-      {"order-lapsed", kOther, "A value that `diloco ctl set` had stored no longer holds.",
+      {"order-lapsed", kOther, "A value that `diloco ctl set` had stored no longer applies.",
        "Repeat `diloco ctl set` if you still want that value."},
       // The launcher
       {"launch-running", kOther, "Another launch uses the same `--out`.",
@@ -335,7 +335,7 @@ std::span<const CodeInfo> codes_table() {
       {"no-room-for-weights", kOther, "No disk takes the newest weights, so the syncer keeps them and waits.", "Do what the message says."},
       {"weights-lost", kOther, "The syncer ended before its newest weights were known to be stored.",
        "Launch the run again, which continues from the stored weights."},
-      {"shard-behind", kOther, "A shard has missed more than 5 % of the budget, because it was away when training ended.",
+      {"shard-behind", kOther, "A shard has missed more than 5 % of the budget, because it was down when training ended.",
        "Train on with a larger `--max-tokens`."},
       {"model-not-saved", kOther, "The newest model or state is not in `--out`.", "Do what the message says."},
       {"model-not-fetched", kOther, "A joined site did not get the model from the syncer.",

@@ -33,7 +33,7 @@ diloco_layer(core
     syncer/collector.cpp
     syncer/context.cpp
     syncer/transfers.cpp
-    syncer/figures.cpp
+    syncer/metrics.cpp
     syncer/objects.cpp
     syncer/finishing.cpp
     syncer/fragment_table.cpp

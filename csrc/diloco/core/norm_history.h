@@ -66,11 +66,11 @@ class NormHistory {
   struct Track {
     UpdateNorm latest;
     std::deque<UpdateNorm> accepted;  // the last ones of its present optimizer, newest first
-    bool burst = false;           // the newest of those was accepted although it was an outlier
-    bool had_company = false;     // it has trained beside another learner
-    unsigned above = 0;           // contributions in a row whose norm was clearly above the others'
-    double lead = 1.0;            // its ratio to the others before those
-    unsigned absent = 0;          // rounds and rejections since its learner left
+    bool burst = false;               // the newest of those was accepted although it was an outlier
+    bool had_company = false;         // it has trained beside another learner
+    unsigned above = 0;               // contributions in a row whose norm was clearly above the others'
+    double lead = 1.0;                // its ratio to the others before those
+    unsigned absent = 0;              // rounds and rejections since its learner left
 
     double announced_stride = 0.0;             // its own peak stride, whereas `latest` has the least of all learners
     std::optional<std::uint32_t> spike_in;     // of the newest accepted one, if that was a burst

@@ -10,7 +10,7 @@ class RateMismatch {
   // Takes the next pair of learning rates, where 0 means not known. Returns true once for each mismatch that lasts.
   bool observe(double own, double other) {
     constexpr double kFactor = 4.0;
-    constexpr double kOfPeak = 0.1;    // At the end of a decay, a few steps make a large ratio of learning rates that hardly move the weights.
+    constexpr double kOfPeak = 0.1;    // At the end of a decay, tiny learning rates can differ by a large ratio without harm.
     constexpr unsigned kLasting = 10;  // During a warm-up, learners that started together differ briefly.
     own_peak_ = std::max(own_peak_, own);
     const auto [low, high] = std::minmax(own, other);

@@ -22,19 +22,19 @@ struct TrainedSums {
 
 }  // namespace
 
-// Retiring changes no table's sum. So whatever a sum has beyond all the lives that are still named anywhere is retired.
+// Retiring changes no table's sum. So whatever a sum has beyond all the incarnations that are still named anywhere is retired.
 JoinedTrained join_trained(const std::vector<const TrainedTable*>& tables) {
   JoinedTrained joined;
   TrainedSums most{TrainedTable{}};
   for (const TrainedTable* table : tables) {
     for (const auto& [incarnation, row] : *table) {
-      if (!is_retired_row(incarnation) && row.tokens > 0 && row.tokens > joined.lives[incarnation].tokens) joined.lives[incarnation] = row;
+      if (!is_retired_row(incarnation) && row.tokens > 0 && row.tokens > joined.named[incarnation].tokens) joined.named[incarnation] = row;
     }
     const TrainedSums sums(*table);
     most.all.raise_to(sums.all);
     for (const auto& [learner, sum] : sums.by_learner) most.by_learner[learner].raise_to(sum);
   }
-  TrainedSums counted(joined.lives);
+  TrainedSums counted(joined.named);
   const auto retire_rest = [&](const std::string& learner, RunProgress sum, RunProgress known) {
     if (sum.tokens <= known.tokens) return;
     joined.retired[learner] = sum.tokens - known.tokens;

@@ -17,7 +17,7 @@ constexpr bool is_retired_row(Incarnation row) { return row >> 16 == kRetiredRow
 
 // What several tables of one run say together. One may still name an incarnation that another has retired, and it counts once.
 struct JoinedTrained {
-  TrainedTable lives;
+  TrainedTable named;
   std::map<std::string, std::uint64_t> retired;  // tokens by learner id, or under "" where that is not known
   std::uint64_t tokens = 0;                      // of both
 };

@@ -24,7 +24,7 @@ void ShardNode::start_at(std::size_t site) {
   options.payload_memory_bytes = memory > 0 ? memory : std::numeric_limits<std::uint32_t>::max();
   options.keeps_state = options.launched = true;
   options.timeline = kTimeline;
-  options.random = std::mt19937_64(++life_ * shards_ + index_);
+  options.random = std::mt19937_64(++incarnation_ * shards_ + index_);
   if (!stored_.fragments.empty()) options.saved = std::make_shared<SavedRun>(stored_);
   core_.emplace(std::move(options));
   feed(Tick{});
@@ -33,7 +33,7 @@ void ShardNode::start_at(std::size_t site) {
 void ShardNode::stop() {
   stored_.data = core_->data_records();
   core_.reset();
-  ++life_;
+  ++incarnation_;
 }
 
 void ShardNode::feed(const SyncerEvent& event) {
@@ -69,8 +69,8 @@ void ShardNode::carry_out(SyncerAction& action) {
 }
 
 void ShardNode::answer_at(TimePoint time, SyncerEvent answer) {
-  agenda_.at(time, [this, life = life_, answer = std::move(answer)] {
-    if (life != life_) return;
+  agenda_.at(time, [this, incarnation = incarnation_, answer = std::move(answer)] {
+    if (incarnation != incarnation_) return;
     feed(answer);
     if (std::holds_alternative<MergeDone>(answer)) peers_.has_merged();
   });

@@ -50,7 +50,7 @@ class ShardNode {
   std::size_t site_ = 0;
   std::optional<SyncerCore> core_;
   Deadline tick_;
-  std::uint64_t life_ = 0, most_held_ = 0;
+  std::uint64_t incarnation_ = 0, most_held_ = 0;
   SavedRun stored_;
   TimePoint idle_at_ = 0.0;
   Seconds merging_s_ = 0.0;

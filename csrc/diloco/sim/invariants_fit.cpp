@@ -90,7 +90,7 @@ void ShardInvariants::Impl::check_adapted_step(FragmentId p, const MergeJob& job
   }
   const double vectors = outer_gain(job.outer).long_run, leading = vectors * job.iso.floor, matrices = vectors * job.iso.gain;
   const auto members = static_cast<double>(job.members.size());
-  const double learners = std::max(members, static_cast<double>(options.learners.size()));  // Two lives of one learner may be members.
+  const double learners = std::max(members, static_cast<double>(options.learners.size()));  // A learner may be a member twice.
   const auto expect_at_most = [this](const char* what, double value, double most) {
     if (!(value <= kRoundings * most)) fail("fit", fmt::format("{} is {}, and may be {}", what, value, most));
   };

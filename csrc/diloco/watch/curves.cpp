@@ -31,8 +31,8 @@ void Curves::update(const RunState& run, const std::vector<SnapshotFolder>& fold
   tokens_ = run.tokens;
   if (restart_ && follow(*restart_, run)) restart_.reset();
   for (const auto& [learner, last] : run.last_refused) mark_refusal(learner, last.first, last.second);
-  drop_replaced(run.figures);
-  take_figures(run.figures);
+  drop_replaced(run.metrics);
+  take_metrics(run.metrics);
   take_snapshots(folders);
   for (auto& [name, curve] : curves_) thin(curve);
 }
@@ -65,8 +65,8 @@ void Curves::go_back(const RunState& run, std::uint64_t before) {
   mark({before == to ? kRestart : kWentBack, to, before});
   if (!known) return;
   origin->forked_at.reset();
-  for (const auto& [name, figure] : std::exchange(origin->nearest, {})) {
-    if (figure.tokens <= to) curves_[name][figure.tokens] = figure.value;
+  for (const auto& [name, metric] : std::exchange(origin->nearest, {})) {
+    if (metric.tokens <= to) curves_[name][metric.tokens] = metric.value;
   }
 }
 
@@ -102,24 +102,24 @@ void Curves::mark_refusal(const std::string& learner, std::uint64_t tokens, cons
 }
 
 // A value that has left the recent ones, and not for its age, was replaced by another learner's for the same evaluation.
-void Curves::drop_replaced(const std::vector<Figure>& figures) {
-  for (const Figure& before : std::exchange(taken_, figures)) {
+void Curves::drop_replaced(const std::vector<Metric>& metrics) {
+  for (const Metric& before : std::exchange(taken_, metrics)) {
     std::size_t recent = 0;
     bool has_older = false;
-    for (const Figure& figure : figures) {
-      recent += figure.name == before.name ? 1 : 0;
-      has_older = has_older || (figure.name == before.name && figure.tokens < before.tokens);
+    for (const Metric& metric : metrics) {
+      recent += metric.name == before.name ? 1 : 0;
+      has_older = has_older || (metric.name == before.name && metric.tokens < before.tokens);
     }
-    // take_figures() brings those back that are still recent.
-    if (has_older || (recent > 0 && recent < kRecentFigures)) curves_[before.name].erase(before.tokens);
+    // take_metrics() brings those back that are still recent.
+    if (has_older || (recent > 0 && recent < kRecentMetrics)) curves_[before.name].erase(before.tokens);
   }
 }
 
 // Names that were reported only to earlier syncers give way to new ones.
-void Curves::take_figures(const std::vector<Figure>& figures) {
-  for (const Figure& figure : figures) curves_[figure.name][figure.tokens] = figure.value;
-  for (auto at = curves_.begin(); at != curves_.end() && curves_.size() > kMostFigureNames;) {
-    at = std::ranges::find(figures, at->first, &Figure::name) == figures.end() ? curves_.erase(at) : std::next(at);
+void Curves::take_metrics(const std::vector<Metric>& metrics) {
+  for (const Metric& metric : metrics) curves_[metric.name][metric.tokens] = metric.value;
+  for (auto at = curves_.begin(); at != curves_.end() && curves_.size() > kMostMetricNames;) {
+    at = std::ranges::find(metrics, at->first, &Metric::name) == metrics.end() ? curves_.erase(at) : std::next(at);
   }
 }
 
@@ -134,7 +134,7 @@ void Curves::take_snapshots(const std::vector<SnapshotFolder>& folders) {
   }
 }
 
-// A snapshot keeps its figure when the curve is thinned.
+// A snapshot keeps its metric when the curve is thinned.
 void Curves::find_nearest(Kept& snapshot) const {
   const auto distance = [&](std::uint64_t tokens) { return tokens_between(tokens, snapshot.folder.tokens); };
   std::erase_if(snapshot.nearest, [&](const auto& one) { return !curves_.contains(one.first); });
@@ -161,7 +161,7 @@ FigureReport Curves::newest() const {
   FigureReport report;
   for (const auto& [name, curve] : curves_) {
     const auto beyond = curve.upper_bound(tokens_);
-    if (tokens_ > 0 && beyond != curve.begin()) report.figures.push_back({name, std::prev(beyond)->first, std::prev(beyond)->second});
+    if (tokens_ > 0 && beyond != curve.begin()) report.metrics.push_back({name, std::prev(beyond)->first, std::prev(beyond)->second});
   }
   return report;
 }
@@ -175,13 +175,13 @@ std::string Curves::json_text() const {
     out["marks"].push_back({{"kind", kind}, {"tokens", tokens}, {"until", until}, {"learner", learner}, {"cause", cause}});
   }
   for (const auto& [folder, nearest, forked_at] : snapshots_) {
-    json figures = json::object();
-    for (const auto& [name, figure] : nearest) figures[name] = {{"tokens", figure.tokens}, {"value", json_or_null(figure.value)}};
+    json metrics = json::object();
+    for (const auto& [name, metric] : nearest) metrics[name] = {{"tokens", metric.tokens}, {"value", json_or_null(metric.value)}};
     out["snapshots"].push_back({{"id", folder.id},
                                 {"path", folder.path},
                                 {"tokens", folder.tokens},
                                 {"forked_at", json_or_null(forked_at)},
-                                {"figures", figures}});
+                                {"figures", metrics}});
   }
   return out.dump(-1, ' ', false, json::error_handler_t::replace);
 }
@@ -195,8 +195,8 @@ void Curves::resume(const std::string& text, std::uint64_t tokens) {
   for (const json& one : earlier["snapshots"]) {
     Kept& snapshot = snapshots_.emplace_back(Kept{{one.at("id"), one.at("path"), one.at("tokens")}});
     snapshot.forked_at = unless_null<std::uint64_t>(one.at("forked_at"));
-    for (const auto& [name, figure] : one.at("figures").items()) {
-      snapshot.nearest[name] = {name, figure.at("tokens"), unless_null<double>(figure.at("value"))};
+    for (const auto& [name, metric] : one.at("figures").items()) {
+      snapshot.nearest[name] = {name, metric.at("tokens"), unless_null<double>(metric.at("value"))};
     }
   }
   for (const auto& [name, curve] : curves_) tokens = std::max(tokens, curve.rbegin()->first);  // The last restart may not have settled.

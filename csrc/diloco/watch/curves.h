@@ -1,5 +1,5 @@
-// What the page draws against tokens: the figures that scripts report, marks for what happened to the run, and the snapshots with their
-// nearest figures. It follows the weights that the run has now, and forgets what the run has abandoned. Its size is bounded.
+// What the dashboard draws against tokens: the metrics that scripts report, marks for what happened to the run, and the snapshots with
+// their nearest metrics. It follows the weights that the run has now, and forgets what the run has abandoned. Its size is bounded.
 #pragma once
 
 #include <cstdint>
@@ -40,7 +40,7 @@ class Curves {
   };
   struct Kept {
     SnapshotFolder folder;
-    std::map<std::string, Figure> nearest = {};
+    std::map<std::string, Metric> nearest = {};
     std::optional<std::uint64_t> forked_at = {};  // An abandoned one shares the run's past up to these tokens.
   };
   // A syncer starts with its stored tokens. Only its first merge shows whether learners have brought the later weights back.
@@ -54,14 +54,14 @@ class Curves {
   void abandon_beyond(std::uint64_t tokens);
   void mark(const Event& event);
   void mark_refusal(const std::string& learner, std::uint64_t tokens, const std::string& cause);
-  void take_figures(const std::vector<Figure>& figures);
-  void drop_replaced(const std::vector<Figure>& figures);
+  void take_metrics(const std::vector<Metric>& metrics);
+  void drop_replaced(const std::vector<Metric>& metrics);
   void take_snapshots(const std::vector<SnapshotFolder>& folders);
   void find_nearest(Kept& snapshot) const;
   static void thin(Curve& curve);
 
   std::map<std::string, Curve> curves_;
-  std::vector<Figure> taken_;  // in the last update
+  std::vector<Metric> taken_;  // in the last update
   std::vector<Event> marks_;
   std::vector<Kept> snapshots_;
   std::optional<Restart> restart_;

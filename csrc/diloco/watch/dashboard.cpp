@@ -22,7 +22,7 @@ namespace {
 constexpr Seconds kStaleAfter = 15.0;  // without the sample that was due
 constexpr Seconds kRelayEvery = 4.0;
 constexpr Seconds kStoreEvery = 30.0;
-constexpr Seconds kStoreCurvesEvery = 3.0;  // A figure may be the only one in hours, so a killed syncer should not take it along.
+constexpr Seconds kStoreCurvesEvery = 3.0;  // A metric may be the only one in hours, so a killed syncer should not take it along.
 
 HttpReply prepared(const char* type, std::string_view body) { return {200, type, std::make_shared<const std::string>(body)}; }
 
@@ -103,7 +103,7 @@ void Dashboard::keep_sampling(Seconds pause, const std::future<void>& stop) {
     try {
       pause = sample();
       if (store_is_due()) store();
-    } catch (const std::exception& error) {  // the run matters more than its page
+    } catch (const std::exception& error) {  // the run matters more than its dashboard
       pause = std::max(pause, 1.0);
       const std::lock_guard lock(mutex_);
       trouble_ = error.what();

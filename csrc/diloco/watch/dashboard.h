@@ -1,4 +1,4 @@
-// What `diloco-syncer --http` serves: the page, the view of the run behind it, this shard's status, and its metrics.
+// What `diloco-syncer --http` serves: the dashboard, the view of the run behind it, this shard's status, and its Prometheus metrics.
 //
 // Threads: a sampler asks the syncer and the other shards about once a second and prepares every reply. The server's thread only
 // sends prepared replies, so no request ever reaches the syncer's I/O thread.
@@ -42,7 +42,7 @@ DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_
 class Dashboard {
  public:
   // `status` returns the syncer's status as JSON text. It is called here, and then on the sampler's thread until finish() returns.
-  // `recall` is called here, with the last figures of the record.
+  // `recall` is called here, with the last metrics of the record.
   Dashboard(
       DashboardPort port, std::function<std::string()> status, std::function<void(const std::string&)> warn = [](const std::string&) {},
       const std::function<void(const FigureReport&)>& recall = [](const FigureReport&) {});

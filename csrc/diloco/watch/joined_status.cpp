@@ -133,12 +133,12 @@ double interval_s(const json& status) {
 
 json joined_learner(const std::vector<Sighting>& sightings, double interval_s) {
   json out = *std::ranges::min(sightings, {}, &Sighting::remoteness).row;
-  Values all_lives, this_life, connected;  // a shard may still have the row of an earlier incarnation
+  Values all_rows, current, connected;  // a shard may still have the row of an earlier incarnation
   double merged = 0.0, fragments = 0.0;
   for (const auto& [row, owned] : sightings) {
-    all_lives.push_back(row);
+    all_rows.push_back(row);
     if (row->at("incarnation") != out.at("incarnation")) continue;
-    this_life.push_back(row);
+    current.push_back(row);
     if (row->at("state") != "gone") connected.push_back(row);
     merged += row->at("merged_fraction").get<double>() * owned;
     fragments += owned;
@@ -147,15 +147,15 @@ json joined_learner(const std::vector<Sighting>& sightings, double interval_s) {
   for (const char* key : {"loss", "loss_finite"}) {
     if (!connected.empty() && connected.front()->contains(key)) out[key] = connected.front()->at(key);  // Shard 0 hears it most often.
   }
-  combine(out, all_lives, total, {"ledger", "outliers", "suspect"});
-  combine(out, all_lives, highest, {"lives"});
-  combine(out, this_life, total, {"pending_tokens", "bad_payloads", "finished", "upload_bytes_per_sync", "download_bytes_per_sync"});
+  combine(out, all_rows, total, {"ledger", "outliers", "suspect"});
+  combine(out, all_rows, highest, {"lives"});
+  combine(out, current, total, {"pending_tokens", "bad_payloads", "finished", "upload_bytes_per_sync", "download_bytes_per_sync"});
   for (const char* key : {"upload_s_per_sync", "download_s_per_sync"}) {
-    if (const Values times = members(this_life, key); !times.empty()) out[key] = on_one_link(times, interval_s);
+    if (const Values times = members(current, key); !times.empty()) out[key] = on_one_link(times, interval_s);
   }
-  combine(out, this_life, highest, {"step", "clock", "tokens"});
-  combine(out, this_life, lowest, {"last_contact_s"});
-  combine(out, this_life, newest_versions, {"versions"});
+  combine(out, current, highest, {"step", "clock", "tokens"});
+  combine(out, current, lowest, {"last_contact_s"});
+  combine(out, current, newest_versions, {"versions"});
   // A mean would hide a learner that one shard of several never merges.
   combine(out, connected, lowest, {"in_rounds", "parts_connected"});
   return out;

@@ -1,4 +1,4 @@
-// Makes the status of a whole run from those of its syncer shards. The page, diloco.status() and the commands all show this one.
+// Makes the status of a whole run from those of its syncer shards. The dashboard, diloco.status() and the commands all show this one.
 // docs/reference/status.md summarises the rules.
 #pragma once
 

@@ -1,4 +1,4 @@
-// What limits a run now. The page and `diloco status --watch` both show this sentence.
+// What limits a run now. The dashboard and `diloco status --watch` both show this sentence.
 #pragma once
 
 #include <string>

@@ -1,4 +1,4 @@
-// The sentences of the page about the run's data, and about what sets its learners apart.
+// The sentences of the dashboard about the run's data, and about what sets its learners apart.
 #pragma once
 
 #include <map>

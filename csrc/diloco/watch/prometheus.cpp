@@ -14,13 +14,13 @@ namespace {
 using nlohmann::json;
 
 // A name that ends in _total is a counter, and every other one a gauge.
-struct Metric {
+struct StatusMetric {
   const char* name;
   const char* where;  // JSON pointer into the status, or into a learner's row
   const char* help;
 };
 
-constexpr auto kOfShard = std::to_array<Metric>({
+constexpr auto kOfShard = std::to_array<StatusMetric>({
     {"uptime_seconds", "/uptime_s", "Time since this syncer process started."},
     {"syncer_epoch", "/epoch", "The syncer epoch, which rises with every restart."},
     {"run_tokens", "/run_tokens", "Tokens that the whole run has trained on. Every shard reports all of them."},
@@ -45,7 +45,7 @@ constexpr auto kOfShard = std::to_array<Metric>({
     {"storage_failures_total", "/storage/failures", "Failed writes to the state directory."},
 });
 
-constexpr auto kOfLearner = std::to_array<Metric>({
+constexpr auto kOfLearner = std::to_array<StatusMetric>({
     {"learner_steps_total", "/step", "Steps of the learner's present incarnation."},
     {"learner_tokens_total", "/tokens", "Tokens of the learner's present incarnation."},
     {"learner_incarnations_total", "/lives", "Processes that have joined under this learner id."},
@@ -104,14 +104,15 @@ void add_learner_metrics(Exposition& out, const json& learners) {
     if (row.at("state") == "gone") return json();
     return row.at("loss_finite") ? row.at("loss") : json("NaN");
   });
-  for (const Metric& metric : kOfLearner) each(metric.name, metric.help, [&](const json& row) { return value_at(row, metric.where); });
+  for (const StatusMetric& metric : kOfLearner)
+    each(metric.name, metric.help, [&](const json& row) { return value_at(row, metric.where); });
 }
 
-void add_figures(Exposition& out, const json& figures) {
+void add_reported(Exposition& out, const json& metrics) {
   out.family("figure", "The newest value that a script has reported under this name, or NaN if that was not finite.");
-  for (const auto& [name, one] : figures.items()) out.sample(one.at("value").is_null() ? "NaN" : one.at("value"), label("name", name));
+  for (const auto& [name, one] : metrics.items()) out.sample(one.at("value").is_null() ? "NaN" : one.at("value"), label("name", name));
   out.family("figure_tokens", "Tokens that the run had trained on at that value.");
-  for (const auto& [name, one] : figures.items()) out.sample(one.at("tokens"), label("name", name));
+  for (const auto& [name, one] : metrics.items()) out.sample(one.at("tokens"), label("name", name));
 }
 
 }  // namespace
@@ -122,7 +123,7 @@ std::string prometheus_text(const std::string& status_json) {
   out.family("info", "Always 1. The labels describe this syncer.");
   out.sample(1, fmt::format("{},{},{}", label("shards", status.at("shard").at(1).dump()),
                             label("run_id", status.at("settings").at("run_id").get<std::string>()), label("version", kVersion)));
-  for (const Metric& metric : kOfShard) {
+  for (const StatusMetric& metric : kOfShard) {
     out.family(metric.name, metric.help);
     out.sample(value_at(status, metric.where));
   }
@@ -135,7 +136,7 @@ std::string prometheus_text(const std::string& status_json) {
   out.family("discarded_fragment_tokens_total", "Tokens that will never be merged, counted once for each fragment.");
   for (const auto& [reason, tokens] : status.at("ledger").at("discarded").items()) out.sample(tokens, label("reason", reason));
   add_learner_metrics(out, status.at("learners"));
-  add_figures(out, status.at("figures"));
+  add_reported(out, status.at("figures"));
   return out.text();
 }
 

@@ -1,5 +1,5 @@
-// The record of a run in a directory: history.json, from which the next syncer continues the page, and report.html, which is the page
-// as one file that needs no server.
+// The record of a run in a directory: history.json, from which the next syncer continues the dashboard, and report.html, which is the
+// dashboard as one file that needs no server.
 #pragma once
 
 #include <string>

@@ -100,14 +100,14 @@ std::set<std::string> choices_in(std::string_view text) {
   return values;
 }
 
-std::vector<Figure> recent_figures(const json& by_name) {
-  std::vector<Figure> figures;
-  for (const auto& [name, figure] : by_name.items()) {
-    for (const json& point : figure.at("recent")) {
-      figures.push_back({name, point.at(0), point.at(1).is_null() ? std::nullopt : std::optional(point.at(1).get<double>())});
+std::vector<Metric> recent_metrics(const json& by_name) {
+  std::vector<Metric> metrics;
+  for (const auto& [name, metric] : by_name.items()) {
+    for (const json& point : metric.at("recent")) {
+      metrics.push_back({name, point.at(0), point.at(1).is_null() ? std::nullopt : std::optional(point.at(1).get<double>())});
     }
   }
-  return figures;
+  return metrics;
 }
 
 // From the status of one shard or of a whole run. What concerns single shards is left empty.
@@ -136,7 +136,7 @@ RunState run_of(const json& status) {
   run.unit = status.value("unit", "");
   run.share_of_plan = merged_share_of_plan(status);
   run.began_from = status.value(json::json_pointer("/snapshot/began_from"), "");
-  run.figures = recent_figures(status.value("figures", json::object()));
+  run.metrics = recent_metrics(status.value("figures", json::object()));
   run.last_refused = status.value("last_refused", run.last_refused);
   return run;
 }
@@ -216,7 +216,7 @@ RunState join_shards(const std::vector<ShardAnswer>& answers) {
   RunState run;
   try {
     run = std::move(admitted).joined();
-  } catch (const json::exception&) {  // in a key that the page does not show
+  } catch (const json::exception&) {  // in a key that the dashboard does not show
     errors.emplace_back(kNoStatus);
   }
   run.errors = std::move(errors);

@@ -1,4 +1,4 @@
-// A whole run at one moment, as the page needs it: its joined status (joined_status.h), and the counters of each syncer shard.
+// A whole run at one moment, as the dashboard needs it: its joined status (joined_status.h), and the counters of each syncer shard.
 #pragma once
 
 #include <cstdint>
@@ -65,7 +65,7 @@ struct RunState {
   std::map<std::string, LearnerRow> learners;  // by id
   std::vector<std::string> data_notes;
   std::string began_from;       // the id of a snapshot, or ""
-  std::vector<Figure> figures;  // the recent ones
+  std::vector<Metric> metrics;  // the recent ones
   // By learner, the run's tokens at its last refusal and the cause.
   std::map<std::string, std::pair<std::uint64_t, std::string>> last_refused;
 

@@ -1,4 +1,4 @@
-// What the page and `diloco status --watch` show: the present state of a run, and its history since the first sample. The history
+// What the dashboard and `diloco status --watch` show: the present state of a run, and its history since the first sample. The history
 // gets coarser as it grows, so its size is bounded. It has no clock of its own, and belongs to one thread.
 #pragma once
 

@@ -8,14 +8,14 @@ using namespace wire_detail;
 
 namespace {
 
-constexpr auto kFigureFields = [](auto& io, auto& figure) {
-  io.field("name", figure.name, text_form(kLongestFigureName));
-  io.require(!figure.name.empty(), "name is empty");
-  io.field("tokens", figure.tokens);
-  io.field_if(figure.value.has_value(), "value", figure.value, form(read_signed_number));
+constexpr auto kMetricFields = [](auto& io, auto& metric) {
+  io.field("name", metric.name, text_form(kLongestMetricName));
+  io.require(!metric.name.empty(), "name is empty");
+  io.field("tokens", metric.tokens);
+  io.field_if(metric.value.has_value(), "value", metric.value, form(read_signed_number));
 };
 
-constexpr auto kFigureReportFields = [](auto& io, auto& m) { io.field("figures", m.figures, list_form<Figure>(kFigureFields)); };
+constexpr auto kFigureReportFields = [](auto& io, auto& m) { io.field("figures", m.metrics, list_form<Metric>(kMetricFields)); };
 
 }  // namespace
 

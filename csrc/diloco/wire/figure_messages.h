@@ -11,17 +11,17 @@
 
 namespace diloco {
 
-constexpr std::size_t kMostFigureNames = 32, kLongestFigureName = 64;
-constexpr std::size_t kRecentFigures = 16;  // A status has this many values of each name.
+constexpr std::size_t kMostMetricNames = 32, kLongestMetricName = 64;
+constexpr std::size_t kRecentMetrics = 16;  // A status has this many values of each name.
 
-struct Figure {
+struct Metric {
   std::string name;
   std::uint64_t tokens = 0;     // The run had trained on these when the weights were measured.
   std::optional<double> value;  // It is empty if it is not finite.
 };
 
 struct FigureReport {
-  std::vector<Figure> figures;
+  std::vector<Metric> metrics;
 };
 
 std::string encode(const FigureReport&);

@@ -28,7 +28,7 @@ class ProgressFile:
     """Writes one JSON line per event, flushed at once; the parent tails it. `t` is the machine's monotonic clock."""
 
     def __init__(self, path: Path | str) -> None:
-        self._file = Path(path).open("a", buffering=1, encoding="utf-8")  # noqa: SIM115 (open for the process' life)
+        self._file = Path(path).open("a", buffering=1, encoding="utf-8")  # noqa: SIM115 (open until the exit)
 
     def write(self, kind: str, **values: Any) -> None:
         self._file.write(json.dumps({"event": kind, "t": time.monotonic(), **values}) + "\n")

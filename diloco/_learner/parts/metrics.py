@@ -21,7 +21,7 @@ _PAUSE_S = 0.5  # between two deliveries
 
 
 def send_metrics(syncer: str, incarnation: int, keys: tuple[str, str], metrics: list[Metric]) -> str:
-    return light.send_figures(light.parse_endpoints(syncer)[0], incarnation, metrics, _PATIENCE_S, keys)
+    return light.send_metrics(light.parse_endpoints(syncer)[0], incarnation, metrics, _PATIENCE_S, keys)
 
 
 class Metrics:
@@ -54,7 +54,7 @@ class Metrics:
         with self._lock:
             waiting = self._waiting.setdefault(name, [])
             waiting.append((name, self.tokens, number))
-            if len(waiting) > light.RECENT_FIGURES:
+            if len(waiting) > light.RECENT_METRICS:
                 del waiting[1:-1:2]
                 if self._trouble:
                     self._drop(f"only some values of {name!r} are kept for now: {self._trouble}", once_for="away")
@@ -73,10 +73,10 @@ class Metrics:
     def _why_not(self, name: str) -> str:
         if os.getpid() != self._pid:
             return "expected the learner's own process, got a forked child"
-        if not (name.isprintable() and 0 < len(name.encode()) <= light.LONGEST_FIGURE_NAME):
-            return f"expected a printable name of 1 to {light.LONGEST_FIGURE_NAME} bytes; rename it and others like it"
-        if name not in self._waiting and len(self._waiting) >= light.MOST_FIGURE_NAMES:
-            return f"expected at most {light.MOST_FIGURE_NAMES} names, so further ones are left out too; report fewer"
+        if not (name.isprintable() and 0 < len(name.encode()) <= light.LONGEST_METRIC_NAME):
+            return f"expected a printable name of 1 to {light.LONGEST_METRIC_NAME} bytes; rename it and others like it"
+        if name not in self._waiting and len(self._waiting) >= light.MOST_METRIC_NAMES:
+            return f"expected at most {light.MOST_METRIC_NAMES} names, so further ones are left out too; report fewer"
         return ""
 
     def _start(self) -> None:

@@ -28,8 +28,8 @@ class SyncerLedger : public testing::Test {
   void restart(int learners, bool new_ids = false) {
     context.set_time(context.now() + 3600);
     for (int i = 0; i < learners; ++i) {
-      ASSERT_TRUE(ledger.has_room_for(++lives));
-      Account& account = join(lives, std::to_string(new_ids ? lives : i), 10);
+      ASSERT_TRUE(ledger.has_room_for(++incarnations));
+      Account& account = join(incarnations, std::to_string(new_ids ? incarnations : i), 10);
       account.merged_to = {10, 10};
       account.merged_tokens = 20;
     }
@@ -38,7 +38,7 @@ class SyncerLedger : public testing::Test {
   }
   std::uint64_t run_tokens() { return context.progress().tokens; }
 
-  Incarnation lives = 0;
+  Incarnation incarnations = 0;
   Context context{two_fragments()};
   FragmentTable fragments{context};
   Ledger ledger{context, fragments};
@@ -110,7 +110,7 @@ TEST_F(SyncerLedger, MakingRoomForgetsOnlyIncarnationsThatDecideNothing) {
   join(6, "gone");
   ledger.settle_superseded({});
   EXPECT_TRUE(ledger.make_room({4}));
-  for (Incarnation one = 1; one <= 6; ++one) EXPECT_EQ(ledger.life_of(one) != nullptr, one <= 4) << one;
+  for (Incarnation one = 1; one <= 6; ++one) EXPECT_EQ(ledger.entry_of(one) != nullptr, one <= 4) << one;
   EXPECT_EQ(ledger.incarnations(), 4u);
 }
 
@@ -123,15 +123,15 @@ TEST_F(SyncerLedger, MakingRoomKeepsTheIncarnationsInTheWeights) {
 }
 
 TEST_F(SyncerLedger, HourlyRestartsGoOnBeyondTheLimitOnIncarnations) {
-  const Incarnation cut_off = join(++lives, "cut off", 10).incarnation;
+  const Incarnation cut_off = join(++incarnations, "cut off", 10).incarnation;
   for (int hour = 0; hour < 1100; ++hour) ASSERT_NO_FATAL_FAILURE(restart(64));
   const TrainedTable trained = ledger.trained();
   EXPECT_EQ(ledger.merged_table(0).size(), 64U + 1024 + 1);
   EXPECT_EQ(trained.size(), 1U + 64 + 1024 + 64);
-  EXPECT_EQ(join_trained({&trained}).tokens, 10 * lives);
+  EXPECT_EQ(join_trained({&trained}).tokens, 10 * incarnations);
   EXPECT_EQ(ledger.retired().by_learner().at("7").sums.merged, 20U * (1100 - 17));
-  EXPECT_TRUE(ledger.life_of(cut_off) && ledger.life_of(lives - 1087));
-  EXPECT_TRUE(ledger.retired().bars(lives - 1088));
+  EXPECT_TRUE(ledger.entry_of(cut_off) && ledger.entry_of(incarnations - 1087));
+  EXPECT_TRUE(ledger.retired().bars(incarnations - 1088));
 }
 
 TEST_F(SyncerLedger, LearnersThatNeverRepeatAnIdAreRetiredToo) {
@@ -139,7 +139,7 @@ TEST_F(SyncerLedger, LearnersThatNeverRepeatAnIdAreRetiredToo) {
   const TrainedTable trained = ledger.trained();
   EXPECT_EQ(ledger.merged_table(0).size(), 1000U + 4096 + 1);
   EXPECT_EQ(ledger.retired().by_learner().size(), 4097U);
-  EXPECT_EQ(join_trained({&trained}).tokens, 10 * lives);
+  EXPECT_EQ(join_trained({&trained}).tokens, 10 * incarnations);
 }
 
 TEST_F(SyncerLedger, FragmentsFromBeforeAndAfterARetirementCountEachTokenOnce) {
@@ -156,13 +156,13 @@ TEST_F(SyncerLedger, FragmentsFromBeforeAndAfterARetirementCountEachTokenOnce) {
       ledger.clear();
       if (stored) ledger.take_up({&trained[first], &trained[1 - first]});
       for (const FragmentId p : {first, 1 - first}) ledger.settle(p, merged[p]);
-      EXPECT_EQ(run_tokens(), 10 * lives) << stored << first;
+      EXPECT_EQ(run_tokens(), 10 * incarnations) << stored << first;
       std::uint64_t of_all = 0, of_one = 0;
       for (const auto& [incarnation, row] : ledger.trained()) {
         of_all += row.tokens;
         of_one += row.learner == "7" ? row.tokens : 0;
       }
-      EXPECT_EQ(of_all, 10 * lives);
+      EXPECT_EQ(of_all, 10 * incarnations);
       EXPECT_EQ(of_one, stored ? 220U : 0U);
     }
   }

@@ -1,4 +1,4 @@
-// A syncer that begins with what an earlier life of it has stored.
+// A syncer that begins with what an earlier incarnation of it has stored.
 #include <cstring>
 
 #include "sim/clusters.h"

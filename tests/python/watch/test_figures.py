@@ -89,13 +89,13 @@ def test_an_evaluation_has_one_result_however_many_learners_make_it(syncer, tmp_
         until(lambda: running.status()["run_tokens"] == 3000)
 
         def shows(learner, tokens, value, curve):
-            light.send_figures(running.endpoint, int(learner.incarnation, 16), [("loss", tokens, value)], 60, ("", ""))
+            light.send_metrics(running.endpoint, int(learner.incarnation, 16), [("loss", tokens, value)], 60, ("", ""))
             assert running.status()["figures"]["loss"]["recent"] == (before + curve)[-16:]
             until(lambda: view_at(url)["curves"]["figures"].get("loss") == before + curve)
 
         for start in range(0, earlier, 10):
             figures = [("loss", *point) for point in before[start : start + 10]]
-            light.send_figures(running.endpoint, int(a.incarnation, 16), figures, 60, ("", ""))
+            light.send_metrics(running.endpoint, int(a.incarnation, 16), figures, 60, ("", ""))
             until(lambda: view_at(url)["curves"]["figures"].get("loss") == before[: start + 10])  # noqa: B023
         shows(a, 100, 3.0, [[100, 3.0]])
         shows(b, 110, 2.9, [[110, 2.9]])
@@ -116,7 +116,7 @@ def test_what_cannot_be_shown_is_said_once_and_stops_nothing(syncer, caplog) -> 
         with pytest.raises(TypeError, match=r"value: expected a real number .* shape \[2\]"):
             one.report("1", torch.ones(2))
     with pytest.raises(ConnectionError, match="only a learner that has joined"):
-        light.send_figures(running.endpoint, 1, [("1", 0, 9.0)], 60, ("", ""))
+        light.send_metrics(running.endpoint, 1, [("1", 0, 9.0)], 60, ("", ""))
     assert set(running.status()["figures"]) == set(map(str, range(32)))
     assert running.stop() == 0
     one.report("2", 1.0)
@@ -143,7 +143,7 @@ def test_figures_wait_for_a_syncer_that_is_away(caplog, cleanup) -> None:
     for value in range(1, 100):
         figures.report("score", value)
     figures.close(60)
-    assert (arrived[0], arrived[-1]) == (0, 99) and len(arrived) <= light.RECENT_FIGURES
+    assert (arrived[0], arrived[-1]) == (0, 99) and len(arrived) <= light.RECENT_METRICS
     assert caplog.text.count("only some values of 'score' are kept for now: nobody answers") == 1
 
 

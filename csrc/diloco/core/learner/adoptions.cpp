@@ -19,8 +19,8 @@ std::uint64_t merged_of(const MergedTable& table, Incarnation incarnation) {
 // Whether this version directly follows the adopted one, and either contains this learner's work or comes from a restarted syncer. The
 // learner has then missed no round, however long this one took.
 bool is_in_step(const Settings& settings, const LearnerFragment& fragment, const ReadyImage& image, const AdoptPlan& how) {
-  const bool new_life = image.version.epoch > fragment.adopted.epoch;
-  return settings.max_carry_steps == 0 && (how.merged || new_life) && image.version.n == fragment.adopted.n + 1;
+  const bool new_epoch = image.version.epoch > fragment.adopted.epoch;
+  return settings.max_carry_steps == 0 && (how.merged || new_epoch) && image.version.n == fragment.adopted.n + 1;
 }
 
 // Whether the run has had fewer rounds without this learner's work than the default limit has syncs. Slow links can stretch so few rounds
@@ -127,8 +127,8 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   }
   // A syncer that lost its state has taken these very weights back, and sends them with a new epoch. The anchor does not change, so the
   // local work is kept under every formula and at any age.
-  const bool new_life = image.version.epoch > fragment.adopted.epoch;
-  const bool renamed = new_life && image.version.n == fragment.adopted.n && settings().mode == Mode::kDecoupled;
+  const bool new_epoch = image.version.epoch > fragment.adopted.epoch;
+  const bool renamed = new_epoch && image.version.n == fragment.adopted.n && settings().mode == Mode::kDecoupled;
   // Work that was young enough at the last step does not age while a finishing learner waits for the syncer's request.
   const bool awaits_last_pull = context().finish_by() && links_.of(p).in_step_at == steps();
   const bool in_step = awaits_last_pull || is_in_step(settings(), fragment, image, how) || has_missed_few(settings(), fragment, image, how);
@@ -142,7 +142,7 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
     how.drop = DiscardReason::kOverwritten;
   } else if (how.formula == AdoptFormula::kBlend) {
     how.drop = DiscardReason::kBlended;
-  } else if (!fragment.adopted.none() && !in_step && is_too_old(from_steps, new_life ? steps() : links_.of(p).back_at_step)) {
+  } else if (!fragment.adopted.none() && !in_step && is_too_old(from_steps, new_epoch ? steps() : links_.of(p).back_at_step)) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = DiscardReason::kCarryLimit;
   }

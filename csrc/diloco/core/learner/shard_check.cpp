@@ -5,12 +5,12 @@
 namespace diloco::learner_core {
 
 std::vector<std::uint64_t> siblings_of(LinkTable& links) {
-  std::vector<std::uint64_t> lives;
+  std::vector<std::uint64_t> incarnations;
   for (const ShardLink& link : links) {
     if (!link.up() || link.card.life == 0) return {};
-    lives.push_back(link.card.life);
+    incarnations.push_back(link.card.life);
   }
-  return lives;
+  return incarnations;
 }
 
 std::string foreign_shard(LinkTable& links, Seconds heartbeat_interval_s) {

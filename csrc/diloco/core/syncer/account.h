@@ -32,7 +32,7 @@ struct Contribution {
 
 // What the syncer keeps of every incarnation, also after it has ended: its part of the token ledger, and what decides how it is treated if
 // it returns. There may be many, so it is small.
-struct Life {
+struct LedgerEntry {
   std::string learner;
   std::vector<Version> merged_in;  // by fragment, the version that contains its last contribution
   std::uint64_t tokens = 0, steps = 0;
@@ -52,7 +52,7 @@ struct Life {
 };
 
 // The full record of a learner's newest incarnation, and of earlier ones for as long as the syncer holds a contribution of theirs.
-struct Account : Life {
+struct Account : LedgerEntry {
   Incarnation incarnation = 0;
   std::string host;
   std::uint64_t pid = 0;

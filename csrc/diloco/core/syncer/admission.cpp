@@ -74,18 +74,19 @@ void Admission::on_hello(const FrameEvent& frame) {
   }
   if (const auto text = parts_refusal(settings()); hello->parts > 1 && !text.empty()) return reject(peer, "settings", text);
 
-  if (const Life* life = ledger_.life_of(header.incarnation)) {
-    if (life->learner != hello->learner_id) {
+  if (const LedgerEntry* entry = ledger_.entry_of(header.incarnation)) {
+    if (entry->learner != hello->learner_id) {
       return reject(
           peer, "learner_id",
-          fmt::format("incarnation {} belongs to learner '{}', not '{}'", hex(header.incarnation), life->learner, hello->learner_id));
+          fmt::format("incarnation {} belongs to learner '{}', not '{}'", hex(header.incarnation), entry->learner, hello->learner_id));
     }
-    if (life->tombstoned) return reject(peer, "superseded", life->tombstone);
+    if (entry->tombstoned) return reject(peer, "superseded", entry->tombstone);
   } else if (ledger_.retired().bars(header.incarnation)) {
-    return reject(peer, "superseded",
-                  fmt::format("this process of learner '{}' was absent for so many restarts of others that the run no longer knows which of "
-                              "its work is merged; start it again",
-                              hello->learner_id));
+    return reject(
+        peer, "superseded",
+        fmt::format("this process of learner '{}' was absent for so many restarts of others that the run no longer knows which of "
+                    "its work is merged; start it again",
+                    hello->learner_id));
   }
   if (const auto why = verdicts_.why_broken(hello->learner_id)) return reject(peer, "loss", *why);
   if (const auto left_s = verdicts_.barred_for(hello->learner_id)) {
@@ -235,7 +236,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello, boo
   if (first) fragments_.announce_layout();
   if (lineage_.fenced_by(peer, header.incarnation, hello, growth_.known_fragments(hello, fits))) return;
   // An earlier incarnation of the syncer may have used this epoch. An unknown learner that has seen an epoch shows that.
-  const bool known = ledger_.life_of(header.incarnation) != nullptr;
+  const bool known = ledger_.entry_of(header.incarnation) != nullptr;
   if (epoch() == 0 || hello.highest_epoch > epoch() || (hello.highest_epoch == epoch() && !known)) {
     bump_epoch(hello.highest_epoch + 1);
   }
@@ -300,7 +301,7 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
   if (hello.parts > 1) bind_part(session, session.lanes.front(), hello.part);
   sessions_.bind(peer, session);
 
-  // From an earlier life of the syncer; what the recovered weights contain comes with the anchors, but a contribution
+  // From an earlier incarnation of the syncer; what the recovered weights contain comes with the anchors, but a contribution
   // from before what the learner knows to be merged is a repetition in any case.
   for (FragmentId p = 0; p < reported; ++p) {
     if (fragments_.owns(p)) account.merged_to[p] = std::max(account.merged_to[p], hello.merged_to[p]);
@@ -334,8 +335,8 @@ void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
 }
 
 ShardCard Admission::card() {
-  if (life_ == 0) life_ = options().random() | 1;
-  ShardCard card{life_, context().uptime(), std::numeric_limits<std::uint64_t>::max(), {}, 0.0, commands_.ordered_settings()};
+  if (incarnation_ == 0) incarnation_ = options().random() | 1;
+  ShardCard card{incarnation_, context().uptime(), std::numeric_limits<std::uint64_t>::max(), {}, 0.0, commands_.ordered_settings()};
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     const auto state = fragments_.newest(p);
     if (fragments_.owns(p)) card.outer_steps = std::min(card.outer_steps, state ? state->version.n : 0);
@@ -362,7 +363,7 @@ void Admission::bump_epoch(std::uint64_t at_least) {
     if (!fragments_[p].state) continue;
     fragments_[p].state = in_epoch(*fragments_[p].state, epoch());
     fragments_[p].retained.clear();
-    fragments_[p].change.reset();  // what somebody holds under the name it starts from may be of another life with this epoch
+    fragments_[p].change.reset();  // A learner's copy of its base may be from another incarnation with this epoch.
     publisher_.publish(p, fragments_[p].round, fragments_[p].clock);
   }
 }

@@ -6,9 +6,9 @@
 #include <map>
 
 #include "diloco/core/syncer/bootstrap.h"
+#include "diloco/core/syncer/commands.h"
 #include "diloco/core/syncer/fitter.h"
 #include "diloco/core/syncer/growth.h"
-#include "diloco/core/syncer/commands.h"
 
 namespace diloco::syncer_core {
 
@@ -66,7 +66,7 @@ class Admission : Component {
   PayloadMemory& memory_;
   std::map<SessionId, PendingHello> pending_hellos_;  // by the holder of the id
   std::uint64_t probes_ = 0;
-  std::uint64_t life_ = 0;  // as in ShardCard
+  std::uint64_t incarnation_ = 0;  // as in ShardCard
 };
 
 }  // namespace diloco::syncer_core

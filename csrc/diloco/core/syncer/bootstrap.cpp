@@ -116,7 +116,7 @@ void Bootstrap::watch() {
 // Among bare learners only time tells an evaluation process from one that trains, and by then the others' weights are overwritten.
 void Bootstrap::say_idle_giver() {
   if (!bare_giver_ || context().progress().clock < settings().sync_every || context().progress().tokens == 0) return;
-  const Life* giver = ledger_.life_of(bare_giver_->first);
+  const LedgerEntry* giver = ledger_.entry_of(bare_giver_->first);
   const std::vector<Digest> weights = std::move(bare_giver_->second);
   bare_giver_.reset();
   const auto had_them = [&](const Session& session) { return session.account->tokens > 0 && session.own_weights() == weights; };
@@ -137,7 +137,7 @@ void Bootstrap::maybe_recover(Session& session) {
     if (reported.none() || reported.epoch == epoch()) continue;
     has_versions = true;
     FragmentSlot& slot = fragments_[p];
-    if (!slot.state || !outranks(before_this_life(p, reported), slot.origin) || !may_give(session, p)) continue;
+    if (!slot.state || !outranks(before_restart(p, reported), slot.origin) || !may_give(session, p)) continue;
     if (!slot.gives_way_to(reported)) {
       log(LogLevel::kWarning, "progress-lost",
           fmt::format("fragment {}: learner '{}' holds the later version {}, but this syncer has already "
@@ -298,7 +298,7 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
     return elect_anchors();
   }
   if (slot.init.outranked_) return elect_anchors();
-  const Version base = before_this_life(p, begin.base);
+  const Version base = before_restart(p, begin.base);
   for (const auto& [id, session] : sessions_.all()) {
     if (!outranks(held_by(session, p), base)) continue;
     return elect_anchors();  // somebody newer came while these weights were on their way; nobody has seen them
@@ -356,7 +356,7 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
 }
 
 // What this syncer gave out in its own epoch is its origin again, not something newer.
-Version Bootstrap::before_this_life(FragmentId p, Version held) const {
+Version Bootstrap::before_restart(FragmentId p, Version held) const {
   if (held.n == 0 && held.epoch <= outranked_epoch_) return {};
   return held.epoch == epoch() ? fragments_[p].origin : held;
 }
@@ -365,7 +365,7 @@ Version Bootstrap::before_this_life(FragmentId p, Version held) const {
 // and no outer step; beside trained ones they count as none.
 Version Bootstrap::held_by(const Session& session, FragmentId p) const {
   const auto reported = [&](const Session& one) {
-    return one.control == 0 || one.bootstrap.damaged_.contains(p) || !may_give(one, p) ? Version{} : before_this_life(p, one.adopted[p]);
+    return one.control == 0 || one.bootstrap.damaged_.contains(p) || !may_give(one, p) ? Version{} : before_restart(p, one.adopted[p]);
   };
   const auto trained = [&](const auto& entry) { return entry.second.whole && reported(entry.second).n > 0; };
   const Version held = reported(session);

@@ -41,7 +41,7 @@ class Bootstrap : Component {
   void say_idle_giver();
   void decode_first(const Begin& begin, std::string learner, BufferPtr bytes);
   void begin_with(FragmentId p, const InitResult& first);
-  Version before_this_life(FragmentId p, Version held) const;
+  Version before_restart(FragmentId p, Version held) const;
   Version held_by(const Session& session, FragmentId p) const;
   Session* best_holder(FragmentId p);
   Session* next_of_equals(Session& best);

@@ -49,7 +49,8 @@ void Commands::apply_stored_commands() {
   for (const auto& [name, value] : options().ordered) groups[name.starts_with("grace") ? "grace" : name][name] = value;
   for (const auto& [group, wanted] : groups) {
     const CtlReply reply = execute({"stored " + group, Order::kSet, wanted, {}, 0.0});
-    if (!reply.done) log(LogLevel::kWarning, "order-lapsed", fmt::format("the stored `diloco ctl set` of {} no longer applies: {}", group, reply.text));
+    if (!reply.done)
+      log(LogLevel::kWarning, "order-lapsed", fmt::format("the stored `diloco ctl set` of {} no longer applies: {}", group, reply.text));
   }
 }
 
@@ -97,7 +98,8 @@ CtlReply Commands::answer(const Ctl& command, const FrameEvent& frame) {
   const Right right = right_for(command, frame.admitted_as);
   if (right == Right::kEndRun) return announce(command);
   const std::string_view sender = party == Party::kOperator ? std::string_view() : frame.admitted_as;
-  const auto before = std::ranges::find_if(commands_, [&](const Executed& one) { return one.sender == sender && one.command.id == command.id; });
+  const auto before =
+      std::ranges::find_if(commands_, [&](const Executed& one) { return one.sender == sender && one.command.id == command.id; });
   if (before == commands_.end()) return execute(command, sender);
   if (before->command == command) return before->reply;
   return {false, fmt::format("the id '{}' was already used for a different command; give this one another id", command.id)};

@@ -43,7 +43,7 @@ class Commands : Component {
   Sites& sites_;
   Verdicts& verdicts_;
   PayloadMemory& memory_;
-  std::deque<Executed> commands_;                      // the last ones
+  std::deque<Executed> commands_;                  // the last ones
   std::map<std::string, std::string> began_with_;  // settings that a command has changed, as they were at first
   std::set<std::string> ended_fit_;                // settings that were fitted until a command set them
   std::map<std::string, SessionId> drained_;       // by learner

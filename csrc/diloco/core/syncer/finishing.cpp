@@ -23,7 +23,7 @@ void Finishing::on_finish(Session& session, const Header& header) {
   }
 }
 
-// Another shard, or an earlier life of this one, may have heard more of a learner that was killed. The budget must be spent here if
+// Another shard, or an earlier incarnation of this one, may have heard more of a learner that was killed. The budget must be spent here if
 // the learners find it so. One learner's word is enough for a small difference, and a leap needs that of all who have trained.
 void Finishing::count_claims() {
   // After a restart, learners that are still returning would bring the claimed tokens once more.

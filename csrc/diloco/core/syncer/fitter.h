@@ -1,6 +1,6 @@
 // Connects the syncer to rule/rule.h. It gathers the facts, asks the rule, and puts the answers into force: the interval and the
-// downlink's bit rate in the FragmentTable, each uplink's bit rate in its session, the inner scale in the Context, and the outer step in the job.
-// It owns the rule's state, and reads the Pacer and the SyncRate.
+// downlink's bit rate in the FragmentTable, each uplink's bit rate in its session, the inner scale in the Context, and the outer step in
+// the job. It owns the rule's state, and reads the Pacer and the SyncRate.
 #pragma once
 
 #include <algorithm>

@@ -93,7 +93,7 @@ std::shared_ptr<const RunModel> FragmentTable::model() {
   return model_;
 }
 
-// A learner that reports on fragments has a plan from an earlier life of the syncer, and cannot take another.
+// A learner that reports on fragments has a plan from an earlier incarnation of the syncer, and cannot take another.
 void FragmentTable::begin_with(const Hello& first) {
   Layout began = first.layout;  // what was added later is agreed on as it was then
   if (!first.grown_from.empty()) began.tensors.resize(first.grown_from.front());
@@ -105,7 +105,7 @@ void FragmentTable::begin_with(const Hello& first) {
   fill_slots();
 }
 
-// Of an earlier life, or from before a growth that is taken back.
+// Of an earlier incarnation, or from before a growth that is taken back.
 void FragmentTable::take_model(const RunModel& taken) {
   layout_ = taken.layout;
   plan_ = taken.plan;
@@ -167,7 +167,7 @@ void FragmentTable::announce_layout() {
 }
 
 // A run that knows no fixed tensors takes those of the first learner that has some, and a learner with trained weights has the run's.
-// The first learner of a syncer's life may begin a stage with another frozen base, unless it is of an invited site.
+// The first learner after the syncer's start may begin a stage with another frozen base, unless it is of an invited site.
 std::vector<std::string> FragmentTable::compare_fixed(const Hello& hello, bool invited) {
   if (layout_->fixed.empty() || std::ranges::any_of(hello.adopted, [](const Version& one) { return one.n > 0; })) take_fixed(hello);
   std::vector<std::string> names = other_frozen_tensors(hello.layout, *layout_);

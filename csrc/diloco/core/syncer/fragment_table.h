@@ -60,7 +60,7 @@ struct FragmentSlot : FragmentFormat {
   Version gave_way;               // version of first weights that a holder's have replaced
   bool merged_here = false;       // an outer step was made in this epoch
   FirstWeights init;
-  std::optional<SavedFragment> saved;  // of an earlier life, until this one has weights
+  std::optional<SavedFragment> saved;  // of an earlier incarnation, until this one has weights
   Seconds merge_s = 0.0;               // of its last merge, without the wait for earlier merges
   UsualNorm usual;                     // of what was merged
 

@@ -121,7 +121,7 @@ bool Growth::grow_if_agreed(SessionId greeted) {
 // Nobody else is here, or has been lately: who is only reconnecting has a say.
 bool Growth::alone(const Session& session) const {
   constexpr Seconds kLatelyS = 60.0;
-  if (epoch() > 1 && context().uptime() < kLatelyS) return false;  // those of an earlier life may be on their way
+  if (epoch() > 1 && context().uptime() < kLatelyS) return false;  // those of an earlier incarnation may be on their way
   return std::ranges::none_of(ledger_.accounts(), [&](const auto& entry) {
     const Account& other = entry.second;
     return other.learner != session.account->learner && !ledger_.is_superseded(entry.first) && !other.tombstoned &&

@@ -218,8 +218,8 @@ LeaseGrant Leases::answer(const FrameEvent& frame) {
 std::size_t Leases::most_holders() const { return std::max<std::size_t>(4096, settings().max_learners); }
 
 Leases::Standing Leases::standing_of(const Lease& request, const FrameEvent& frame) const {
-  const Life* life = ledger_.life_of(frame.header.incarnation);
-  return {may(party_of(frame, options()), Right::kDefineData), life && life->survivor && request.connected > 0};
+  const LedgerEntry* entry = ledger_.entry_of(frame.header.incarnation);
+  return {may(party_of(frame, options()), Right::kDefineData), entry && entry->survivor && request.connected > 0};
 }
 
 bool Leases::is_early(const Dataset& dataset) const { return now() < dataset.opened_at.value_or(now()) + kHoldersAwaitedS; }
@@ -478,8 +478,8 @@ void Leases::release_absent(Dataset& dataset, Incarnation asker, std::uint64_t u
 // A learner may return the rest of its lease after its session has ended.
 void Leases::take_last_report(const Lease& request, const FrameEvent& frame) {
   Dataset* dataset = find(request);
-  const Life* life = ledger_.life_of(frame.header.incarnation);
-  if (!dataset || !life || !request.held.empty() || request.recalls) return;
+  const LedgerEntry* entry = ledger_.entry_of(frame.header.incarnation);
+  if (!dataset || !entry || !request.held.empty() || request.recalls) return;
   const auto is_sender = [&](const auto& one) {
     return one.second.incarnation == frame.header.incarnation && may_be(frame.admitted_as, one.first);
   };
@@ -487,7 +487,7 @@ void Leases::take_last_report(const Lease& request, const FrameEvent& frame) {
   if (request.share == 0) dataset->read.take(request, standing_of(request, frame).is_witness(), is_early(*dataset));
   LeaseGrant unsent;
   const bool invited = !may(party_of(frame, options()), Right::kDefineData);
-  take_batches(*dataset, request, dataset->journal_of(frame.header.incarnation, life->learner, request.share, invited), unsent);
+  take_batches(*dataset, request, dataset->journal_of(frame.header.incarnation, entry->learner, request.share, invited), unsent);
 }
 
 }  // namespace diloco::syncer_core

@@ -34,7 +34,7 @@ class Leases : Component {
   bool data_may_differ(const std::string& learner) const;
 
  private:
-  // Whose word on a dataset counts for more. A survivor had leases from an earlier life of the syncer.
+  // Whose word on a dataset counts for more. A survivor had leases from an earlier incarnation of the syncer.
   struct Standing {
     bool local = false, survivor = false;
     bool is_witness() const { return local || survivor; }
@@ -53,7 +53,7 @@ class Leases : Component {
   struct Dataset : DataRecord {
     Standing vouched;  // It is the best of the learners that have leased it.
     std::optional<TimePoint> opened_at;
-    std::uint64_t awaited = 0;  // This many learners had leases from the syncer's earlier life.
+    std::uint64_t awaited = 0;  // This many learners had leases from the syncer's earlier incarnation.
     std::set<std::string> arrived;
     std::map<std::string, Holder> holders;  // The keys of these two are learner ids.
     std::map<std::string, ShareReader> share_readers;

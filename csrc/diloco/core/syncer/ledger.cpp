@@ -11,7 +11,7 @@ std::uint64_t furthest(const std::vector<std::uint64_t>& merged_to) { return mer
 
 }  // namespace
 
-const Life* Ledger::life_of(Incarnation incarnation) const {
+const LedgerEntry* Ledger::entry_of(Incarnation incarnation) const {
   if (const auto it = accounts_.find(incarnation); it != accounts_.end()) return &it->second;
   const auto it = past_.find(incarnation);
   return it == past_.end() ? nullptr : &it->second;
@@ -21,21 +21,21 @@ bool Ledger::knows_other_than(const std::string& learner) const {
   return std::ranges::any_of(remembered(), [&](Incarnation one) { return learner_of(one) != learner; });
 }
 
-// The account of an incarnation that is being admitted: new, or as it was left. Those of the learner's other lives are
+// The account of an incarnation that is being admitted: new, or as it was left. Those of the learner's other incarnations are
 // superseded.
 Account& Ledger::account_for(Incarnation incarnation, const Hello& hello) {
   for (const auto& [other, account] : accounts_) {
     if (account.learner == hello.learner_id) superseded_.insert(other);
   }
   superseded_.erase(incarnation);
-  const bool known = life_of(incarnation) != nullptr;
+  const bool known = entry_of(incarnation) != nullptr;
   Account& account = accounts_[incarnation];
   account.survivor |= !known && !std::ranges::all_of(hello.adopted, &Version::none);
   if (const auto row = settled_.find(incarnation); row != settled_.end()) {
     account.merged_to = std::move(row->second);
     settled_.erase(row);
-    if (auto life = past_.extract(incarnation))
-      static_cast<Life&>(account) = std::move(life.mapped());
+    if (auto entry = past_.extract(incarnation))
+      static_cast<LedgerEntry&>(account) = std::move(entry.mapped());
     else
       account.in_table = true;
     account.tokens = std::max(account.tokens, furthest(account.merged_to));  // the run has counted those
@@ -52,11 +52,11 @@ Account& Ledger::account_for(Incarnation incarnation, const Hello& hello) {
   return account;
 }
 
-// The life has trained on at least so many tokens.
-void Ledger::count_tokens(Life& life, std::uint64_t tokens) {
-  if (tokens <= life.tokens) return;
-  context().progress().add(tokens - life.tokens);
-  life.tokens = tokens;
+// The incarnation has trained on at least so many tokens.
+void Ledger::count_tokens(LedgerEntry& entry, std::uint64_t tokens) {
+  if (tokens <= entry.tokens) return;
+  context().progress().add(tokens - entry.tokens);
+  entry.tokens = tokens;
 }
 
 // Weights taken over contain this incarnation's work up to `to`. So the run's count of tokens outlives the syncer.
@@ -92,7 +92,7 @@ void Ledger::settle(FragmentId p, const MergedTable& table) {
   std::set<Incarnation> others = remembered();
   for (const auto& [incarnation, to] : table) others.erase(incarnation);
   RunProgress counted{retired_.tokens()};
-  for (const Incarnation other : others) counted.add(life_of(other) ? 0 : counted_tokens(other));
+  for (const Incarnation other : others) counted.add(entry_of(other) ? 0 : counted_tokens(other));
   if (retired <= counted.tokens) return;
   retired_.add("", retired - counted.tokens);
   context().progress().add(retired - counted.tokens);
@@ -101,14 +101,14 @@ void Ledger::settle(FragmentId p, const MergedTable& table) {
 // At the start, before anything else is counted.
 void Ledger::take_up(const std::vector<const TrainedTable*>& stored) {
   JoinedTrained joined = join_trained(stored);
-  stored_ = std::move(joined.lives);
+  stored_ = std::move(joined.named);
   for (const auto& [learner, tokens] : joined.retired) retired_.add(learner, tokens);
   context().progress().add(joined.tokens);
 }
 
 TrainedTable Ledger::trained() const {
   TrainedTable table = stored_;
-  for (const auto& [incarnation, life] : past_) table[incarnation] = {life.learner, life.tokens};
+  for (const auto& [incarnation, entry] : past_) table[incarnation] = {entry.learner, entry.tokens};
   for (const auto& [incarnation, account] : accounts_) table[incarnation] = {account.learner, account.tokens};
   if (retired_.tokens() > 0) {  // Such a table is complete, so that any incarnation which it lacks is known to be retired.
     for (const auto& [incarnation, merged_to] : settled_) table[incarnation].tokens = counted_tokens(incarnation);
@@ -132,23 +132,23 @@ void Ledger::retire_oldest(const std::set<Incarnation>& used) {
   std::vector<std::pair<Seconds, Incarnation>> succeeded, others;
   for (const Incarnation one : remembered()) {
     if (used.contains(one)) continue;
-    const Life* life = life_of(one);
-    const Seconds away_s = life ? now() - life->last_contact : context().uptime();
+    const LedgerEntry* entry = entry_of(one);
+    const Seconds away_s = entry ? now() - entry->last_contact : context().uptime();
     if (!accounts_.contains(one) && learners.contains(learner_of(one))) {
       succeeded.emplace_back(away_s, one);
     } else if (away_s > kComesBackS) {
       others.emplace_back(away_s, one);
     }
   }
-  for (const auto& [lives, kept] : {std::pair(&succeeded, kSucceededKept), std::pair(&others, kOthersKept)}) {
-    std::ranges::sort(*lives);
-    for (std::size_t i = kept; i < lives->size(); ++i) retire((*lives)[i].second);
+  for (const auto& [group, kept] : {std::pair(&succeeded, kSucceededKept), std::pair(&others, kOthersKept)}) {
+    std::ranges::sort(*group);
+    for (std::size_t i = kept; i < group->size(); ++i) retire((*group)[i].second);
   }
 }
 
 void Ledger::retire(Incarnation incarnation) {
-  LifeSums sums;
-  if (const Life* life = life_of(incarnation)) sums.add(*life, fragments_.owned(life->fragments));
+  EntrySums sums;
+  if (const LedgerEntry* entry = entry_of(incarnation)) sums.add(*entry, fragments_.owned(entry->fragments));
   retired_.add(learner_of(incarnation), counted_tokens(incarnation), sums);
   retired_.bar(incarnation);
   accounts_.erase(incarnation);
@@ -167,14 +167,14 @@ std::set<Incarnation> Ledger::remembered() const {
 
 // It is "" if only a merged table has named the incarnation.
 std::string Ledger::learner_of(Incarnation incarnation) const {
-  if (const Life* life = life_of(incarnation)) return life->learner;
+  if (const LedgerEntry* entry = entry_of(incarnation)) return entry->learner;
   const auto row = stored_.find(incarnation);
   return row == stored_.end() ? "" : row->second.learner;
 }
 
 // Its part of the run's count.
 std::uint64_t Ledger::counted_tokens(Incarnation incarnation) const {
-  if (const Life* life = life_of(incarnation)) return life->tokens;
+  if (const LedgerEntry* entry = entry_of(incarnation)) return entry->tokens;
   const auto row = settled_.find(incarnation);
   return std::max(stored_tokens(incarnation), row == settled_.end() ? 0 : furthest(row->second));
 }
@@ -184,14 +184,14 @@ std::uint64_t Ledger::stored_tokens(Incarnation incarnation) const {
   return row == stored_.end() ? 0 : row->second.tokens;
 }
 
-// Lives with a successor shrink to what must be remembered, once nothing of theirs is held.
+// Incarnations with a successor shrink to what must be remembered, once nothing of theirs is held.
 void Ledger::settle_superseded(const std::set<Incarnation>& used) {
   std::erase_if(superseded_, [&](Incarnation incarnation) {
     const auto it = accounts_.find(incarnation);
     if (it == accounts_.end()) return true;
     if (used.contains(incarnation)) return false;
     settled_[incarnation] = std::move(it->second.merged_to);
-    past_[incarnation] = std::move(static_cast<Life&>(it->second));
+    past_[incarnation] = std::move(static_cast<LedgerEntry&>(it->second));
     accounts_.erase(it);
     return true;
   });
@@ -249,7 +249,7 @@ bool Ledger::make_room(const std::set<Incarnation>& used) {
 void Ledger::fit_to_plan() {
   for (auto& [incarnation, account] : accounts_) fit(account, account.clock);
   for (auto& [incarnation, merged_to] : settled_) merged_to.resize(fragments_.plan().size(), 0);
-  for (auto& [incarnation, life] : past_) life.merged_in.resize(fragments_.plan().size());
+  for (auto& [incarnation, entry] : past_) entry.merged_in.resize(fragments_.plan().size());
 }
 
 void Ledger::clear() {

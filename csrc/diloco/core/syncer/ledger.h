@@ -14,7 +14,7 @@
 #include <vector>
 
 #include "diloco/core/syncer/fragment_table.h"
-#include "diloco/core/syncer/retired_lives.h"
+#include "diloco/core/syncer/retired_incarnations.h"
 
 namespace diloco::syncer_core {
 
@@ -25,17 +25,17 @@ class Ledger : InContext {
   // Of each learner's newest incarnation, and of earlier ones while something of theirs is held.
   auto accounts() { return std::ranges::subrange(accounts_.begin(), accounts_.end()); }
   Account& account(Incarnation incarnation) { return accounts_.at(incarnation); }
-  const std::map<Incarnation, Life>& past() const { return past_; }
-  const RetiredLives& retired() const { return retired_; }
+  const std::map<Incarnation, LedgerEntry>& past() const { return past_; }
+  const RetiredIncarnations& retired() const { return retired_; }
   bool is_superseded(Incarnation incarnation) const { return superseded_.contains(incarnation); }
   bool has_superseded() const { return !superseded_.empty(); }
   bool has_room_for(Incarnation incarnation) const {
     return accounts_.contains(incarnation) || settled_.contains(incarnation) || incarnations() < kMaxIncarnations;
   }
-  const Life* life_of(Incarnation incarnation) const;
+  const LedgerEntry* entry_of(Incarnation incarnation) const;
   bool knows_other_than(const std::string& learner) const;  // An incarnation without a name counts as another learner's.
   Account& account_for(Incarnation incarnation, const Hello& hello);
-  void count_tokens(Life& life, std::uint64_t tokens);
+  void count_tokens(LedgerEntry& entry, std::uint64_t tokens);
   void settle(Incarnation incarnation, FragmentId p, std::uint64_t to, bool may_be_retired = false);
   void settle(FragmentId p, const MergedTable& table);
   void settle_superseded(const std::set<Incarnation>& used);
@@ -64,9 +64,9 @@ class Ledger : InContext {
   std::set<Incarnation> superseded_;  // accounts of incarnations with a successor, until nothing of theirs is held
   // Of all other incarnations: per fragment, merged_to. Their number grows with every kill, so a row is small.
   std::map<Incarnation, std::vector<std::uint64_t>> settled_;
-  std::map<Incarnation, Life> past_;  // of those of them that said HELLO here; a merged table names the others
-  TrainedTable stored_;               // as the state directory had it; the run has counted these tokens
-  RetiredLives retired_;
+  std::map<Incarnation, LedgerEntry> past_;  // of those of them that said HELLO here; a merged table names the others
+  TrainedTable stored_;                      // as the state directory had it; the run has counted these tokens
+  RetiredIncarnations retired_;
   std::uint64_t retired_in_weights_ = 0;  // the most tokens that a table which was taken over had in its kRetiredRow
   TimePoint retire_at_ = 0.0;
 };

@@ -34,7 +34,7 @@ void Lineage::descends_from(const MergedTable& merged) {
 }
 
 std::optional<Lineage::Fence> Lineage::fence_for(Incarnation incarnation, const Hello& hello, std::span<const Version> held) const {
-  const bool unrelated = is_unrelated(hello), known = ledger_.life_of(incarnation) != nullptr;
+  const bool unrelated = is_unrelated(hello), known = ledger_.entry_of(incarnation) != nullptr;
   const bool began_untrained = std::ranges::all_of(fragments_, [](const FragmentSlot& slot) { return slot.origin.n == 0; });
   for (FragmentId p = 0; p < held.size(); ++p) {
     if (!fragments_.owns(p) || held[p].n == 0) continue;
@@ -65,8 +65,8 @@ bool Lineage::is_unrelated(const Hello& hello) const {
   std::set<Incarnation> theirs(hello.contributors.begin(), hello.contributors.end());
   std::erase_if(theirs, is_retired_row);
   const auto merged_here = [this](Incarnation one) {
-    const Life* life = ledger_.life_of(one);
-    return ancestors_.contains(one) || (life && life->merged_tokens > 0);
+    const LedgerEntry* entry = ledger_.entry_of(one);
+    return ancestors_.contains(one) || (entry && entry->merged_tokens > 0);
   };
   if (theirs.empty() || std::ranges::any_of(theirs, merged_here)) return false;
   const auto is_theirs = [&](Incarnation one) { return theirs.contains(one); };

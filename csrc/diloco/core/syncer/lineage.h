@@ -35,7 +35,7 @@ class Lineage : Component {
   bool is_unrelated(const Hello& hello) const;
   bool has_rival(FragmentId p, const Version& held) const;
 
-  std::set<Incarnation> ancestors_;  // Their work is in the first weights of this life.
+  std::set<Incarnation> ancestors_;  // Their work is in the first weights of this incarnation.
   std::map<Incarnation, Fence> fenced_;
   TimePoint say_fenced_at_ = 0.0;
 };

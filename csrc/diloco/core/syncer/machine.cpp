@@ -46,7 +46,7 @@ std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint ti
     record(std::move(start));
     commands_.apply_stored_commands();
     say_gains();
-    if (fragments_.layout()) fragments_.announce_layout();  // that of an earlier life
+    if (fragments_.layout()) fragments_.announce_layout();  // that of an earlier incarnation
   }
   const bool news = dispatch(event);
   if (news || sessions_.some_have_ended() || now() >= next_tick_) {
@@ -136,7 +136,7 @@ void Machine::on_frame(const FrameEvent& frame) {
     if (Session* session = sessions_.of_peer(frame.peer)) return violation(*session, text);
     return reject(frame.peer, "shard", text);
   }
-  if (header.type == MessageType::kFigures) return figures_.on_report(frame);
+  if (header.type == MessageType::kFigures) return metrics_.on_report(frame);
   if (header.type == MessageType::kLane) return admission_.on_lane(frame);
   Session* session = sessions_.of_peer(frame.peer);
   if (!session || header.session != session->id) {

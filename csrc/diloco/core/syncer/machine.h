@@ -31,7 +31,7 @@ class Machine final : Evictions, public Component {
   std::vector<SyncerAction> handle(const SyncerEvent& event, TimePoint time);
   TimePoint next_deadline() const;
   std::string status_json() const { return status_.json_text(); }
-  void recall_figures(const FigureReport& earlier) { figures_.recall(earlier); }
+  void recall_figures(const FigureReport& earlier) { metrics_.recall(earlier); }
   std::map<std::string, std::string> ordered_settings() const { return commands_.ordered_settings(); }
   std::string data_records() const { return leases_.stored(); }
   std::uint64_t payload_bytes_held() const { return memory_.usage().held; }
@@ -60,7 +60,7 @@ class Machine final : Evictions, public Component {
   Lineage lineage_{*this};
   BufferCheck buffers_{*this};
   Probes probes_{*this};
-  Figures figures_{*this};
+  Metrics metrics_{*this};
   Overshoot overshoot_{*this};
   Guard guard_{*this, verdicts_, leases_};
   Publisher publisher_{*this, pacer_};
@@ -74,7 +74,7 @@ class Machine final : Evictions, public Component {
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
   Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, commands_, publisher_, fitter_, verdicts_, memory_};
   Status status_{*this,  sites_, lineage_, merging_, bootstrap_, snapshots_, publisher_, verdicts_,
-                 pacer_, rate_,  memory_,  uploads_, guard_,     fitter_,    leases_,    figures_};
+                 pacer_, rate_,  memory_,  uploads_, guard_,     fitter_,    leases_,    metrics_};
 
   bool mid_transfer_ = false;  // the present frame is a chunk that ends nothing
   TimePoint next_tick_ = 0.0;  // when time alone changes something

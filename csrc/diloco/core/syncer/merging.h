@@ -1,4 +1,4 @@
-// Takes each round from opening to merging. A round opens when its fragment is due, collects contributions until it has a quorum and its grace
+// Runs each round. A round opens when its fragment is due, collects contributions until it has a quorum and its grace
 // window ends, is merged by a worker, and is then stored and published. This class owns the MergingNotes and the statistics of rounds. It
 // calls the Fitter for each outer step, and the Collector, the Publisher, the Guard, Overshoot, Verdicts, the Pacer, the SyncRate,
 // PayloadMemory and Sites.

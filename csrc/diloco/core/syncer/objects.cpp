@@ -17,9 +17,9 @@ std::string Objects::refusal(const FrameEvent& frame, const ObjectRequest& reque
   const Right right = area == "snapshot" ? Right::kSnapshot : writes || area == "donors" ? Right::kTrain : Right::kRead;
   if (const Party party = party_of(frame, options()); !may(party, right)) return refusal_of(party, right);
   if (right != Right::kTrain) return {};
-  const Life* life = ledger_.life_of(request.caller);
+  const LedgerEntry* entry = ledger_.entry_of(request.caller);
   const bool is_present = writes || sessions_.of_incarnation(request.caller);  // An upload may outlast its learner's session.
-  if (life && is_present && may_be(frame.admitted_as, life->learner)) return {};
+  if (entry && is_present && may_be(frame.admitted_as, entry->learner)) return {};
   return "only a learner that has joined this syncer may ask donors and send files, with its own key";
 }
 

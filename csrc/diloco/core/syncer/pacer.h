@@ -12,7 +12,7 @@
 
 namespace diloco::syncer_core {
 
-// Whether a packed chunk is far shorter than any bit rate makes it. Its header must then count when it times a link, or that would seem slow.
+// Whether a packed chunk is far shorter than any bit rate makes it. Its header must then count, or the link would seem slow.
 inline bool is_mostly_zeros(const Header& chunk, std::uint64_t bytes, std::uint64_t chunk_bytes) {
   return chunk.codec == kPackedChunk && 8 * bytes < std::min(chunk_bytes, chunk.total - std::min(chunk.total, chunk.offset));
 }

@@ -64,7 +64,7 @@ struct Session {
   bool whole = false;                     // every lane is there: the learner can contribute and be sent to
   std::vector<std::uint32_t> tensors;     // by tensor of HELLO's layout: its index in the run's
   std::vector<TensorSpec> beyond;         // what it has added next, and the run does not have; by name
-  bool beyond_adopted = false;            // it has a version of that: an earlier life of the syncer had it
+  bool beyond_adopted = false;            // it has a version of that: an earlier incarnation of the syncer had it
   std::vector<Version> welcomed_at;       // as in its WELCOME
   InnerScale inner_scale;                 // likewise, or as in the last heartbeat that it was sent
   // Of its contributions, where they have blocks, by fragment.

@@ -39,7 +39,7 @@ nlohmann::json holder_json(const Session& session) {
           {"step_s", session.pace.step_s()}};
 }
 
-// With one shard every cut begins here: a learner's newer colour is of an earlier life, and only must not be used again.
+// With one shard every cut begins here: a learner's newer colour is of an earlier incarnation, and only must not be used again.
 void Snapshots::meet_colour(std::uint32_t met) {
   if (met <= colour_) return;
   colour_ = met;

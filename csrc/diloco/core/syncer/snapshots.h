@@ -1,6 +1,6 @@
 // Holds this shard's part of a snapshot of the whole system, which is a coloured cut (Lai and Yang, 1987). While a shard holds a cut all
-// its frames carry the snapshot's id, its colour, and whoever meets a newer colour records its state before it acts. Published versions never change, so a
-// cut only pins them. docs/design/failures.md has the argument. It only reads the Leases.
+// its frames carry the snapshot's id, its colour, and whoever meets a newer colour records its state before it acts. Published versions
+// never change, so a cut only pins them. docs/design/failures.md has the argument. It only reads the Leases.
 #pragma once
 
 #include <cstdint>

@@ -63,7 +63,7 @@ std::string Status::json_text() const {
   out["refused"] = verdicts_.refusals();
   out["last_refused"] = verdicts_.last_refused();
   json away = json::object();
-  for (const auto& [learner, until] : verdicts_.sent_away()) {
+  for (const auto& [learner, until] : verdicts_.ejected()) {
     if (until > now()) away[learner] = until - now();
   }
   out["sent_away"] = away;
@@ -90,7 +90,7 @@ std::string Status::json_text() const {
   out["settings"] = settings().to_map();
   sites_.add_to(out);
   leases_.add_to(out);
-  figures_.add_to(out);
+  metrics_.add_to(out);
   return out.dump(-1, ' ', false, json::error_handler_t::replace);  // The ids of an allow-list may be any bytes.
 }
 
@@ -147,19 +147,19 @@ control::ShardDetails Status::details() const {
   for (const auto& [learner, sums] : sums_by_learner()) out.ledgers.push_back({learner, sums.processed, sums.merged});
   for (const auto& [name, value] : settings().to_map()) out.settings.push_back({name, value});
   for (const auto& [name, value] : fitter_.values()) out.fitted.push_back(name);
-  for (const auto& [learner, until] : verdicts_.sent_away()) {
+  for (const auto& [learner, until] : verdicts_.ejected()) {
     if (until > now()) out.sent_away.push_back(learner);
   }
-  out.metrics = figures_.newest();
+  out.metrics = metrics_.newest();
   out.stored_rule = context().rule_state();
   return out;
 }
 
-std::map<std::string, LifeSums> Status::sums_by_learner() const {
-  std::map<std::string, LifeSums> sums;
+std::map<std::string, EntrySums> Status::sums_by_learner() const {
+  std::map<std::string, EntrySums> sums;
   for (const auto& [learner, total] : ledger_.retired().by_learner()) sums[learner] = total.sums;
-  const auto count = [&](const Life& life) { sums[life.learner].add(life, fragments_.owned(life.fragments)); };
-  for (const auto& [incarnation, life] : ledger_.past()) count(life);
+  const auto count = [&](const LedgerEntry& entry) { sums[entry.learner].add(entry, fragments_.owned(entry.fragments)); };
+  for (const auto& [incarnation, entry] : ledger_.past()) count(entry);
   for (const auto& [incarnation, account] : ledger_.accounts()) count(account);
   return sums;
 }
@@ -269,8 +269,8 @@ void Status::add_learners(nlohmann::json& out) const {
   using nlohmann::json;
   std::map<Incarnation, const Session*> live;
   for (const Session& session : sessions_.live()) live[session.account->incarnation] = &session;
-  const std::map<std::string, LifeSums> by_learner = sums_by_learner();
-  LifeSums all;
+  const std::map<std::string, EntrySums> by_learner = sums_by_learner();
+  EntrySums all;
   for (const auto& [learner, sums] : by_learner) all.add(sums);
   json learners = json::array();
   for (const auto& [incarnation, account] : ledger_.accounts()) {
@@ -278,7 +278,7 @@ void Status::add_learners(nlohmann::json& out) const {
     const auto it = live.find(incarnation);
     const Session* session = it == live.end() ? nullptr : it->second;
     const std::uint64_t tokens = processed_by(account, fragments_.owned(account.fragments));
-    const LifeSums& sums = by_learner.at(account.learner);
+    const EntrySums& sums = by_learner.at(account.learner);
     const LinkCost cost = session ? session->link.cost() : LinkCost{};
     const Traffic traffic = pacer_.traffic_per_sync(session ? session->coarseness : 0, fragments_.coarseness());
     const bool finite = !account.loss || std::isfinite(*account.loss);
@@ -315,7 +315,7 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"bad_payloads", account.bad_payloads},
                         {"outliers", guard_.outliers_of(account.learner)},
                         {"suspect", guard_.suspects(account.learner)},
-                        {"lives", sums.lives},
+                        {"lives", sums.incarnations},
                         {"ranks", session ? session->ranks : 0},
                         {"parts", session ? session->lanes.size() : 0},
                         {"parts_connected", session ? session->lanes_bound() : 0},

@@ -7,8 +7,8 @@
 
 #include "diloco/core/reminder.h"
 #include "diloco/core/syncer/bootstrap.h"
-#include "diloco/core/syncer/figures.h"
 #include "diloco/core/syncer/merging.h"
+#include "diloco/core/syncer/metrics.h"
 #include "diloco/core/syncer/sites.h"
 #include "diloco/core/syncer/snapshots.h"
 #include "diloco/core/syncer/uploads.h"
@@ -19,7 +19,7 @@ class Status : Component {
  public:
   Status(const Component& base, const Sites& sites, const Lineage& lineage, Merging& merging, Bootstrap& bootstrap, Snapshots& snapshots,
          Publisher& publisher, Verdicts& verdicts, Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads,
-         const Guard& guard, const Fitter& fitter, const Leases& leases, const Figures& figures)
+         const Guard& guard, const Fitter& fitter, const Leases& leases, const Metrics& metrics)
       : Component(base),
         sites_(sites),
         lineage_(lineage),
@@ -35,7 +35,7 @@ class Status : Component {
         guard_(guard),
         fitter_(fitter),
         leases_(leases),
-        figures_(figures) {}
+        metrics_(metrics) {}
 
   std::string json_text() const;
   control::ShardState state(bool in_detail) const;  // The shell adds the storage and the lease.
@@ -47,7 +47,7 @@ class Status : Component {
   std::string waiting_text() const;
   control::LearnerState learner_state(const Account& account, const Session* session) const;
   control::ShardDetails details() const;
-  std::map<std::string, LifeSums> sums_by_learner() const;
+  std::map<std::string, EntrySums> sums_by_learner() const;
   std::uint64_t tokens_in_flight() const;
   void add_learners(nlohmann::json& out) const;
   nlohmann::json fragments_json() const;
@@ -67,7 +67,7 @@ class Status : Component {
   const Guard& guard_;
   const Fitter& fitter_;
   const Leases& leases_;
-  const Figures& figures_;
+  const Metrics& metrics_;
   Reminder stuck_;  // that nothing can be merged
   struct Lasting {
     InnerScale scale;

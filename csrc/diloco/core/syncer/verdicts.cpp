@@ -77,7 +77,7 @@ void Verdicts::refuse_held(Account& account, FragmentId p, const std::string& te
 
 void Verdicts::expel(const Session& session, const Reject& reject, const std::string& why_it_left) {
   Account& account = *session.account;
-  if (reject.code == "ejected" && settings().readmit_after_s > 0.0) sent_away_[account.learner] = now() + settings().readmit_after_s;
+  if (reject.code == "ejected" && settings().readmit_after_s > 0.0) ejected_[account.learner] = now() + settings().readmit_after_s;
   account.tombstoned = true;
   account.tombstone = reject.text;
   for (auto& held : account.mailbox) held.reset();
@@ -96,9 +96,9 @@ std::optional<std::string> Verdicts::why_broken(const std::string& learner) cons
 }
 
 std::optional<Seconds> Verdicts::barred_for(const std::string& learner) {
-  std::erase_if(sent_away_, [this](const auto& entry) { return now() >= entry.second; });
-  const auto away = sent_away_.find(learner);
-  return away == sent_away_.end() ? std::nullopt : std::optional(away->second - now());
+  std::erase_if(ejected_, [this](const auto& entry) { return now() >= entry.second; });
+  const auto found = ejected_.find(learner);
+  return found == ejected_.end() ? std::nullopt : std::optional(found->second - now());
 }
 
 }  // namespace diloco::syncer_core

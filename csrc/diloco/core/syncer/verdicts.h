@@ -31,15 +31,15 @@ class Verdicts : Component {
   // Expels a learner whose loss shows that it is broken, and bars its id until it is readmitted. A restart would not mend its data.
   void expel_broken(const Session& session, const std::string& why);
   std::optional<std::string> why_broken(const std::string& learner) const;
-  bool readmit(const std::string& learner) { return sent_away_.erase(learner) + broken_.erase(learner) > 0; }
-  const std::map<std::string, TimePoint>& sent_away() const { return sent_away_; }
+  bool readmit(const std::string& learner) { return ejected_.erase(learner) + broken_.erase(learner) > 0; }
+  const std::map<std::string, TimePoint>& ejected() const { return ejected_; }
   const std::map<std::string, std::uint64_t>& refusals() const { return refusals_; }
   const auto& last_refused() const { return last_refused_; }
 
  private:
   Session* send_verdict(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause);
 
-  std::map<std::string, TimePoint> sent_away_;     // until when each ejected learner id is barred
+  std::map<std::string, TimePoint> ejected_;       // until when each ejected learner id is barred
   std::map<std::string, std::string> broken_;      // why each of these ids is barred
   std::map<std::string, std::uint64_t> refusals_;  // of contributions, by cause
   // By learner, the run's tokens at its last refusal and the cause. Work that is only stale does not count.

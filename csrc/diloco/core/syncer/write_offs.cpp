@@ -48,8 +48,8 @@ std::uint64_t WriteOffs::steps_beyond_carry(const Account& account, std::uint64_
 }
 
 double WriteOffs::steps_per_token(Incarnation incarnation, const Row& row) const {
-  const Life* life = ledger_.life_of(incarnation);
-  return life && life->tokens > 0 ? static_cast<double>(life->steps) / static_cast<double>(life->tokens) : row.steps_per_token;
+  const LedgerEntry* entry = ledger_.entry_of(incarnation);
+  return entry && entry->tokens > 0 ? static_cast<double>(entry->steps) / static_cast<double>(entry->tokens) : row.steps_per_token;
 }
 
 // Work that its learner is about to drop must not spend the budget even for a moment, because the others would leave their loops.
@@ -132,8 +132,8 @@ bool WriteOffs::review() {
   std::erase_if(open_, [this](Incarnation one) {
     if (!review(one, rows_[one])) return false;
     // A script that keeps failing before its first step leaves many incarnations, and none has anything to write off.
-    const Life* life = ledger_.life_of(one);
-    if (life && life->tokens == 0 && !sessions_.of_incarnation(one)) rows_.erase(one);
+    const LedgerEntry* entry = ledger_.entry_of(one);
+    if (entry && entry->tokens == 0 && !sessions_.of_incarnation(one)) rows_.erase(one);
     return true;
   });
   publish();
@@ -145,7 +145,7 @@ bool WriteOffs::review(Incarnation incarnation, Row& row) {
   TokenFates& fates = row.fates;
   const bool is_connected = sessions_.of_incarnation(incarnation) != nullptr, is_expected = is_connected && !row.overdue_from;
   std::map<FragmentId, std::uint64_t> held_to;
-  if (!is_expected && ledger_.life_of(incarnation)) {
+  if (!is_expected && ledger_.entry_of(incarnation)) {
     rounds_.for_each_held([&](const Contribution& one) {
       if (one.incarnation == incarnation) held_to[one.begin.fragment] = std::max(held_to[one.begin.fragment], one.begin.to);
     });
@@ -183,7 +183,7 @@ void WriteOffs::publish() {
 void WriteOffs::retire() {
   std::erase_if(rows_, [this](const auto& one) {
     const auto& [incarnation, row] = one;
-    if (ledger_.life_of(incarnation) || ledger_.counted_tokens(incarnation) > 0) return false;
+    if (ledger_.entry_of(incarnation) || ledger_.counted_tokens(incarnation) > 0) return false;
     Sums& sums = retired_[retired_.size() < kMostRetiredIds || retired_.contains(row.learner) ? row.learner : ""];
     sums.lost += row.lost;
     sums.counted_steps += steps_in(row.tokens - row.lost, row.steps_per_token);

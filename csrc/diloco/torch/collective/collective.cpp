@@ -81,8 +81,8 @@ struct CollectiveLearner::Impl {
   std::unique_ptr<CollectiveNumbers> numbers;
   std::vector<Account> accounts;  // by fragment
 
-  Clock clock = 0;            // over all lives
-  std::uint64_t tokens = 0;   // over all lives of this rank
+  Clock clock = 0;            // over all incarnations
+  std::uint64_t tokens = 0;   // over all incarnations of this rank
   std::uint64_t life_steps = 0, life_tokens = 0;
   CollectiveTotals totals;
   std::uint64_t bytes_out = 0;  // and in: every rank's messages are of one size

@@ -34,7 +34,7 @@ struct CollectiveResult {
   bool reset = false;         // this rank's numbers were poison: reset its inner optimizer's state, of all tensors
 };
 
-// Of this rank, over all its lives. Tokens are summed over fragments.
+// Of this rank, over all its incarnations. Tokens are summed over fragments.
 struct CollectiveTotals {
   std::uint64_t merges = 0, contributions_sent = 0, contributions_merged = 0, tokens_merged = 0;
   std::map<std::string, std::uint64_t> discarded;  // reason -> tokens
@@ -42,8 +42,8 @@ struct CollectiveTotals {
 
 struct CollectiveStats : CollectiveTotals {
   std::string state;  // "training", "failed", "closed"
-  std::uint64_t steps = 0, tokens = 0;        // of this rank, in this life
-  Clock clock = 0;                            // steps over all lives
+  std::uint64_t steps = 0, tokens = 0;        // of this rank, in this incarnation
+  Clock clock = 0;                            // steps over all incarnations
   std::uint64_t tokens_outstanding = 0;       // of this rank, summed over fragments
   std::uint64_t bytes_out = 0, bytes_in = 0;  // messages for, and of, the other ranks
   std::uint64_t under_way_bytes = 0;          // messages of all ranks held now

@@ -48,7 +48,7 @@ class CollectiveNumbers {
   // Stages this rank's message, anchor - local as it is now and the work it stands for. Returns a row for every rank's
   // message, this rank's filled; merge() takes the others' from there, adopt() ends with them.
   virtual std::vector<at::Tensor> stage(FragmentId fragment, const Work& work) = 0;
-  // The same with a message as it was staged in an earlier life, on the CPU.
+  // The same with a message as it was staged before a restart, on the CPU.
   virtual std::vector<at::Tensor> stage_again(FragmentId fragment, const at::Tensor& message) = 0;
   // The next global weights from the messages of all ranks, in the order of ranks. The parameters stay as they are.
   virtual Merged merge(FragmentId fragment) = 0;

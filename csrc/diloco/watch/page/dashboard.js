@@ -1,4 +1,4 @@
-// Draws view.json (see run_view.h). All text becomes text nodes, so a learner id or a figure's name is never read as HTML.
+// Draws view.json (see run_view.h). All text becomes text nodes, so a learner id or a metric's name is never read as HTML.
 "use strict";
 
 const REFRESH_MS = 1000;
@@ -42,7 +42,7 @@ function duration(seconds) {
 
 // ---- charts ----
 
-const isRecord = () => byId("record") !== null; // The page is the report of a run, and no syncer serves it.
+const isRecord = () => byId("record") !== null; // This page is the report of a run, and no syncer serves it.
 const timeAxis = (now) => html("div", { class: "axis" }, html("span", {}, "start"), html("span", {}, `after ${duration(now.at_s)}`));
 const xOf = (at, now) => (WIDTH * at) / (now.at_s || 1);
 
@@ -117,7 +117,7 @@ function ticks(low, high) {
   return Array.from({ length: 7 }, (_, index) => (Math.ceil(low / step) + index) * step).filter((value) => value <= high);
 }
 
-// A run that went back to a snapshot has abandoned the points beyond it. A script may report its loss less often than the page samples
+// A run that went back to a snapshot has abandoned the points beyond it. A script may report its loss less often than this page samples
 // it, so a repeated value is no new point.
 function lossPoints(history) {
   const points = [];
@@ -163,18 +163,18 @@ function lossCurve(view) {
   return [html("h2", {}, title), plot(view, shown.map((point) => [point.tokens, point.loss]), { scale: shown.map((point) => point.loss) })];
 }
 
-// ---- reported figures, marks and snapshots (see curves.h) ----
+// ---- reported metrics, marks and snapshots (see curves.h) ----
 
-const figureText = (value) => (value === null ? "not finite" : precise(value));
+const metricText = (value) => (value === null ? "not finite" : precise(value));
 const lossesFirst = (names) => [...new Set(names)].sort().sort((a, b) => b.endsWith("loss") - a.endsWith("loss"));
 
-// Each figure with several values has a plot, and all others share one box.
-function figurePlots(view) {
+// Each metric with several values has a plot, and all others share one box.
+function metricPlots(view) {
   const { figures } = view.curves;
   const names = lossesFirst(Object.keys(figures));
   const title = (name) => {
     const [tokens, value] = figures[name].at(-1);
-    return html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), " ", html("span", {}, `at ${count(tokens)} ${unit}`));
+    return html("h2", {}, html("strong", {}, `${name} ${metricText(value)}`), " ", html("span", {}, `at ${count(tokens)} ${unit}`));
   };
   const plots = names.filter((name) => figures[name].length > 1).map((name, index) => {
     const points = figures[name];
@@ -197,7 +197,7 @@ const markLines = (marks) =>
 function snapshotTable(snapshots) {
   if (!snapshots.length) return [];
   const names = lossesFirst(snapshots.flatMap((one) => Object.keys(one.figures)));
-  const cell = (figure) => html("td", {}, figure ? `${figureText(figure.value)} at ${count(figure.tokens)}` : "–");
+  const cell = (metric) => html("td", {}, metric ? `${metricText(metric.value)} at ${count(metric.tokens)}` : "–");
   const rows = snapshots.map(({ path, tokens, forked_at, figures }) =>
     html("tr", { class: forked_at === null ? "" : "abandoned" },
       html("td", {}, forked_at === null ? path : `${path} (abandoned)`),
@@ -249,7 +249,7 @@ function roundRows(view, now) {
   return [row("rounds", drawing(bars)), row(view.learners_omitted ? `${view.learners_omitted} more learners are not shown.` : "", timeAxis(now))];
 }
 
-// ---- the page ----
+// ---- the dashboard ----
 
 function summaryText(view, now) {
   if (isRecord()) return `${count(now.rounds)} rounds merged in ${duration(now.at_s)}`;
@@ -287,7 +287,7 @@ function draw(view) {
   Object.assign(byId("bar"), { hidden: !hasEnd(view), value: shareDone(view) });
   byId("charts").replaceChildren(...charts(view, isRecord() ? overWholeRun(view.history) : now));
   byId("learners").replaceChildren(...learnerRows(view.learners, now));
-  show("figures", figurePlots(view));
+  show("figures", metricPlots(view));
   show("curve", lossCurve(view));
   show("marks", markLines(view.curves.marks));
   show("snapshots", snapshotTable(view.curves.snapshots));

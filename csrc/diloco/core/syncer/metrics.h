@@ -1,4 +1,4 @@
-// Takes the named figures that scripts report, such as a held-out loss. It owns the newest values of each name, from which the page
+// Takes the named metrics that scripts report, such as a held-out loss. It owns the newest values of each name, from which the dashboard
 // collects its curves, and calls no component.
 #pragma once
 
@@ -12,9 +12,9 @@
 
 namespace diloco::syncer_core {
 
-class Figures : Component {
+class Metrics : Component {
  public:
-  explicit Figures(const Component& base) : Component(base) {}
+  explicit Metrics(const Component& base) : Component(base) {}
 
   void on_report(const FrameEvent& frame);
   // The last values of an earlier syncer are shown until their names are reported again, or new names need the room.
@@ -24,13 +24,13 @@ class Figures : Component {
 
  private:
   struct Series {
-    Figure newest;
-    std::vector<Figure> recent;          // It is in the order of arrival, and empty if `newest` is only recalled.
+    Metric newest;
+    std::vector<Metric> recent;          // It is in the order of arrival, and empty if `newest` is only recalled.
     std::set<Incarnation> awaited = {};  // These have not reported the evaluation that the last of `recent` stands for.
   };
 
   CtlReply answer(const FrameEvent& frame);
-  bool take(const Figure& figure, Incarnation reporter);
+  bool take(const Metric& metric, Incarnation reporter);
   std::set<Incarnation> training_beside(Incarnation reporter) const;
 
   std::map<std::string, Series> by_name_;

@@ -9,15 +9,15 @@
 
 #include "diloco/core/retired_rows.h"
 #include "diloco/core/run_progress.h"
-#include "diloco/core/syncer/life_sums.h"
+#include "diloco/core/syncer/entry_sums.h"
 
 namespace diloco::syncer_core {
 
-class RetiredLives {
+class RetiredIncarnations {
  public:
   struct Total {
     RunProgress trained;
-    LifeSums sums;
+    EntrySums sums;
   };
 
   const std::map<std::string, Total>& by_learner() const { return by_learner_; }
@@ -25,7 +25,7 @@ class RetiredLives {
   bool bars(Incarnation incarnation) const { return is_retired_row(incarnation) || std::ranges::count(barred_, incarnation) > 0; }
 
   // Where every start has a new id, the later ids share the entry "".
-  void add(const std::string& learner, std::uint64_t tokens, const LifeSums& sums = {}) {
+  void add(const std::string& learner, std::uint64_t tokens, const EntrySums& sums = {}) {
     Total& total = by_learner_[by_learner_.size() < kMostIds || by_learner_.contains(learner) ? learner : ""];
     total.trained.add(tokens);
     total.sums.add(sums);

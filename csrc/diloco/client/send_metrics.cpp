@@ -1,4 +1,4 @@
-#include "diloco/client/send_figures.h"
+#include "diloco/client/send_metrics.h"
 
 #include <fmt/format.h>
 
@@ -7,7 +7,7 @@
 
 namespace diloco {
 
-std::string send_figures(const std::string& endpoint, Incarnation learner, const FigureReport& report, Seconds timeout,
+std::string send_metrics(const std::string& endpoint, Incarnation learner, const FigureReport& report, Seconds timeout,
                          const KeyFiles& keys) {
   const TimePoint deadline = monotonic_now() + timeout;
   MonitorLine line(endpoint, deadline, keys);
