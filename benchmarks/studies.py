@@ -1,6 +1,6 @@
 """`make studies`: the measurements and random searches that are too long for `make soak`. All of them take a day.
 
-    python -m benchmarks.studies [scenarios] [lives] [fuzz] [torch] [margin] [links] [fleet] [rehearsal]
+    python -m benchmarks.studies [scenarios] [launches] [fuzz] [torch] [margin] [links] [fleet] [rehearsal]
 
 Without a name, it runs all. The report goes to build/studies/, in the form of the soak's. The exit status is 0 only
 if each study ran something and nothing failed.
@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tools.soak import RANDOM_LIVES, RANDOM_SCENARIOS, ROOT, Part, Row, call, cpp, rows_of, run, run_parts
+from tools.soak import RANDOM_LAUNCHES, RANDOM_SCENARIOS, ROOT, Part, Row, call, cpp, rows_of, run, run_parts
 
 REHEARSAL_LIMIT_S = 24 * 3600
 MARGIN_SEEDS = 5
@@ -25,11 +25,11 @@ def scenarios(folder: Path) -> Part:
     return cpp(folder, RANDOM_SCENARIOS)
 
 
-def lives(folder: Path) -> Part:
-    """Runs many random lives of a run, both simulated and with real processes, and random faults of its data."""
-    xml = folder / "lives.xml"
-    status = call(sys.executable, "-m", "pytest", "-n", "2", "-k", RANDOM_LIVES, f"--junitxml={xml}")
-    return Part("lives", rows_of(xml), status)
+def launches(folder: Path) -> Part:
+    """Runs random scenarios of a launch, both simulated and with real processes, and random faults of its data."""
+    xml = folder / "launches.xml"
+    status = call(sys.executable, "-m", "pytest", "-n", "2", "-k", RANDOM_LAUNCHES, f"--junitxml={xml}")
+    return Part("launches", rows_of(xml), status)
 
 
 def margin(folder: Path, seeds: int = MARGIN_SEEDS, *options: str) -> Part:
@@ -114,7 +114,7 @@ def rehearsal(folder: Path) -> Part:
 
 STUDIES: dict[str, Callable[..., Part]] = {
     "scenarios": scenarios,
-    "lives": lives,
+    "launches": launches,
     "fuzz": fuzz,
     "torch": other_torch,
     "margin": margin,

@@ -9,7 +9,7 @@ survive SIGKILL).
 
 For every (incarnation, fragment), the intervals of tokens that were merged (event log) and discarded (ledger file)
 must be pairwise disjoint, lie inside [0, tokens) and leave no hole but the tail, which is `outstanding` while the
-incarnation is alive or was closed, and `lost` once it is dead. A merge does not count if a restarted syncer went on from
+incarnation runs or was closed, and `lost` once it is dead. A merge does not count if a restarted syncer went on from
 an older version of the fragment (`recover`): those tokens are `lost`. A hole is also explained where the learner
 declared the work sent and given up locally: `in_flight` while the syncer may still merge it, `lost` once the learner is
 gone. Tokens from before a fragment's tensors were added to the model are `absent`: they do not count as processed

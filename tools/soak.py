@@ -41,7 +41,7 @@ BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.ca
 PART_LIMIT_S = 4 * 3600
 # These tests take hours at their larger size, so benchmarks/studies.py runs them.
 RANDOM_SCENARIOS = "Parts/RandomScenarios.*"
-RANDOM_LIVES = "rules_hold_in_random_lives or a_random_life or after_any_faults"
+RANDOM_LAUNCHES = "rules_hold_in_random_scenarios or a_random_scenario or after_any_faults"
 MESSAGE_SIZE = 300
 CHAOS_LIMIT_S = 600
 CHAOS_AT_LEAST = {"kills": 200, "kills_of_merged_learners": 150, "kills_of_syncer_in_round": 20}
@@ -198,7 +198,7 @@ def cpp(folder: Path, selection: str = f"-{RANDOM_SCENARIOS}") -> Part:
 
 def python(folder: Path, *files: str) -> Part:
     """Runs the Python tests that have a larger size, one at a time, because some of them measure delays."""
-    xml, selection = folder / "python.xml", ("-m", "soak", "-k", f"not ({RANDOM_LIVES})")
+    xml, selection = folder / "python.xml", ("-m", "soak", "-k", f"not ({RANDOM_LAUNCHES})")
     status = call(sys.executable, "-m", "pytest", "-v", *selection, f"--junitxml={xml}", *files)
     return Part("python", rows_of(xml), status)
 

@@ -1,4 +1,4 @@
-"""Loads diloco._C_light, loudly. It has the native functions that need no torch."""
+"""Loads diloco._C_light, or raises. It has the native functions that need no torch."""
 
 try:
     import diloco._C_light as light

@@ -107,7 +107,7 @@ class StartingOver:
             self._at_reading = rates
 
     def check_step(self) -> None:
-        """Judges the script at its first step. Only the second shows a learning rate that the script computes itself."""
+        """Judges the script at its first step. A learning rate that it computes itself shows only in the second."""
         if self._fault:
             self._refuse(self._fault)
         if self._is_restored():

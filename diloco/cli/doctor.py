@@ -41,7 +41,7 @@ def doctor(
     arguments: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]", help="The script's arguments.")] = None,
     link: Annotated[
         str | None,
-        typer.Option(metavar="BANDWIDTH", help="Each site's bandwidth, such as 200Mbit, or UP,DOWN. The default is 1Gbit."),
+        typer.Option(metavar="BANDWIDTH", help="Each site's link, such as 200Mbit, or UP,DOWN. The default is 1Gbit."),
     ] = None,
     sites: Annotated[
         int, typer.Option(min=0, metavar="N", help="The number of sites. The default shows 1, 2, 4, 8 and 16.")

@@ -254,7 +254,7 @@ def launch(
         ),
     ] = None,
     alone_s: Annotated[
-        float, typer.Option(min=1, metavar="S", help="With --join: how long the site trains while the syncer is unreachable.")
+        float, typer.Option(min=1, metavar="S", help="With --join: how long the site trains without the syncer.")
     ] = 21600.0,
     take_over: Annotated[
         bool,

@@ -32,7 +32,7 @@ def show_status(
         bool, typer.Option("--watch", help="Show progress, loss, a timeline and what limits the run, until Ctrl-C.")
     ] = False,
     is_whole: Annotated[
-        bool, typer.Option("--all", help="Also show each fragment, the open rounds and the syncer's timings and memory.")
+        bool, typer.Option("--all", help="Also show each fragment, the open rounds, timings and memory use.")
     ] = False,
 ) -> int:
     """Show the learners of a run, and what its rounds wait for."""

@@ -60,13 +60,13 @@ def launch(program, out, *options):
     assert loss < 2, "an untrained model has a loss of at least 5.5"
 
 
-def await_tokens(launcher, out, lives, tokens=TOKENS):
+def await_tokens(launcher, out, incarnations, tokens=TOKENS):
     """Waits until so many processes of learners have had so many tokens merged."""
 
     def trained():
         assert launcher.running
         merged = {one["incarnation"]: one["to"] for merge in events(out, "merge") for one in merge["members"]}
-        return sum(count >= tokens for count in merged.values()) >= lives
+        return sum(count >= tokens for count in merged.values()) >= incarnations
 
     until(trained, lambda: "some learner is not merged", PATIENCE_S)
 
@@ -74,9 +74,9 @@ def await_tokens(launcher, out, lives, tokens=TOKENS):
 def test_bf16_learners_and_a_merge_on_the_gpu_outlive_a_kill(tmp_path):
     out = tmp_path / "run"
     with launch(["-m", "diloco"], out, "--merge-device", "cuda" if HAS_GPU else "cpu") as launcher:
-        await_tokens(launcher, out, lives=2)
+        await_tokens(launcher, out, incarnations=2)
         os.kill(events(out, "join")[-1]["pid"], signal.SIGKILL)
-        await_tokens(launcher, out, lives=3)
+        await_tokens(launcher, out, incarnations=3)
 
 
 @pytest.mark.skipif(not HAS_GPU, reason="needs a GPU, found none")
@@ -86,7 +86,7 @@ def test_a_syncer_borrows_the_gpu_of_its_learners(tmp_path):
         until(lambda: len(events(out, "start")) == 2, lambda: "the syncer has not moved", PATIENCE_S)
         before = len(events(out, "merge"))
         until(lambda: len(events(out, "merge")) > before + 50, lambda: "the moved syncer does not merge", PATIENCE_S)
-        await_tokens(launcher, out, lives=2)
+        await_tokens(launcher, out, incarnations=2)
 
 
 @pytest.mark.skipif(not HAS_GPU, reason="needs a GPU, found none")

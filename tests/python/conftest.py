@@ -261,7 +261,7 @@ def audit(tmp_path: Path) -> Callable[..., dict[str, Any]]:
 
 
 class Run:
-    """A whole run in one folder: event logs of every life of the syncer, ledger files of every learner."""
+    """A whole run in one folder: event logs of every incarnation of the syncer, ledger files of every learner."""
 
     def __init__(self, folder: Path, process: Callable[..., Any], audit: Callable[..., dict[str, Any]]) -> None:
         self.ledgers = folder / "ledgers"

@@ -1,4 +1,4 @@
-"""Numbers for people."""
+"""Formats sizes, durations and counts for display."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file of `--reuse`. Nothing in it is believed: a piece counts only if the syncer finds its checksum right."""
+"""The file of `--reuse`. It is not trusted: a piece counts only if the syncer finds its checksum right."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from diloco._base.display.command import CommandError
 from diloco._base.errors import coded, counted
 from diloco._base.old_python import module_command
 from diloco._launcher.clusters.cores import divide
-from diloco._launcher.clusters.placement import Placement, Slot, ShardHost, dialled_as
+from diloco._launcher.clusters.placement import Placement, ShardHost, Slot, dialled_as
 from diloco._launcher.node.nodes import variables_of_nodes
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites.admission import record_address

@@ -9,12 +9,12 @@ from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.departure import Departure
 from diloco._launcher.core.events import Begin, Command, ExportCopy, Forget, Open, Say
-from diloco._launcher.core.remote_sites import SILENT_S, RemoteSites
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.merge_gpus import MergeGpus
 from diloco._launcher.core.opening import Opening
 from diloco._launcher.core.outage import Outage
+from diloco._launcher.core.remote_sites import SILENT_S, RemoteSites
 from diloco._launcher.core.safekeeping import Safekeeping
 from diloco._launcher.core.shards import Shards
 from diloco._launcher.core.snapshots import SnapshotSchedule

@@ -1,1 +1,1 @@
-"""Tells what sites would buy before they exist: `diloco doctor` with a script or a model."""
+"""Forecasts the speed-up from several sites, for `diloco doctor` with a script or a model."""

@@ -27,7 +27,7 @@ struct Try {
     last[p] = saved;
   }
   // What a next syncer gets, from a disk that works.
-  std::shared_ptr<const SavedRun> next_life() {
+  std::shared_ptr<const SavedRun> next_incarnation() {
     const ScratchDir unused;
     FaultyDisk healthy(unused.path());
     StateDirectory directory(folder.path(), stored_settings(), healthy);
@@ -84,7 +84,7 @@ TEST(StorageFaults, EveryCallOfASaveWithEveryFault) {
         stored = true;
       }
       directory.reset();
-      const auto run = t.next_life();
+      const auto run = t.next_incarnation();
       ASSERT_TRUE(run);
       EXPECT_TRUE(same(*run->fragments[1], t.last[1]));
       EXPECT_TRUE(same(*run->fragments[0], fresh) || (!stored && same(*run->fragments[0], old)));
@@ -118,7 +118,7 @@ TEST(StorageFaults, EveryCallOfTakingADirectoryWithEveryFault) {
       } catch (const Ended&) {
       }
       directory.reset();
-      const auto run = t.next_life();
+      const auto run = t.next_incarnation();
       ASSERT_TRUE(run);
       for (FragmentId p = 0; p < 2; ++p) EXPECT_TRUE(same(*run->fragments[p], t.last[p]));
     }

@@ -63,9 +63,9 @@ def test_two_sites_are_operated_by_their_directories_and_audited_after_going_bac
         launcher.send_signal(signal.SIGINT)
         assert launcher.wait() == 130, launcher.tail()
 
-    def snapshot(name: str, life: int) -> None:
+    def snapshot(name: str, incarnation: int) -> None:
         """Returns when both sites have been merged beyond it."""
-        names = {training(run, learner, life)["learner"] for learner in ("learner-0", "lyon.learner-0")}
+        names = {training(run, learner, incarnation)["learner"] for learner in ("learner-0", "lyon.learner-0")}
         succeeds("snapshot", run, tmp_path / name)
         before = {merge["crc"] for merge in events(run, "merge")}
 
@@ -91,10 +91,10 @@ def test_two_sites_are_operated_by_their_directories_and_audited_after_going_bac
     program("status", here, "--watch", module="diloco").wait_line("lyon.learner-0", stream="stdout")
     succeeds("ctl", run, "resume")
 
-    for life, name in enumerate(("early", "late"), 2):  # The first return has abandoned the second snapshot.
+    for incarnation, name in enumerate(("early", "late"), 2):  # The first return has abandoned the second snapshot.
         stop(first)
         first = launch(*listen, "--from-snapshot", name)
-        snapshot(f"after-{name}", life)
+        snapshot(f"after-{name}", incarnation)
     stop(lyon)
     stop(first)
     assert exported(run, tmp_path) == (run / "model.safetensors").read_bytes()

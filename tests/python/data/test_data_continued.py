@@ -17,7 +17,7 @@ import torch
 from counting import BatchCounter
 from launch import run_diloco, slow_disk
 from launched import events, logs, until
-from readers import Life, Tally, one_call, written_off
+from readers import Incarnation, Tally, one_call, written_off
 from streams import Files, Remembering
 
 import diloco
@@ -49,8 +49,8 @@ def loader(request):
 
 
 @pytest.fixture
-def life(cleanup):
-    return partial(Life, cleanup)
+def incarnation(cleanup):
+    return partial(Incarnation, cleanup)
 
 
 @pytest.fixture
@@ -58,13 +58,13 @@ def stored(syncer, tmp_path):
     return lambda *more: syncer(options=["--state-dir", str(tmp_path / "state"), *more], sync_every=SYNC)
 
 
-def test_a_kill_in_the_second_epoch_repeats_the_lost_steps_and_reads_little(syncer, life, loader, caplog):
+def test_a_kill_in_the_second_epoch_repeats_the_lost_steps_and_reads_little(syncer, incarnation, loader, caplog):
     run = syncer(sync_every=SYNC)
-    first = life(run, "a", loader(), one_call)
+    first = incarnation(run, "a", loader(), one_call)
     epoch = first.train(200 if first.loader.leases else 100)
     seen = first.train(75)
     first.kill()
-    second = life(run, "a", loader(), one_call)
+    second = incarnation(run, "a", loader(), one_call)
     assert second.loader.epoch == 1
     second.batches = iter(second.loader)
     seen += second.train(1)
@@ -76,10 +76,10 @@ def test_a_kill_in_the_second_epoch_repeats_the_lost_steps_and_reads_little(sync
 
 @pytest.mark.parametrize("survives", [True, False])
 def test_a_crash_between_two_cuts_continues_at_the_place_of_the_weights_that_are_left(
-    syncer, process, life, tmp_path, monkeypatch, survives
+    syncer, process, incarnation, tmp_path, monkeypatch, survives
 ):
     def begin(name, share):
-        return life(run, name, ShareLoader(range(10**6), (share, 2), shuffle=False), one_call)
+        return incarnation(run, name, ShareLoader(range(10**6), (share, 2), shuffle=False), one_call)
 
     def stored_places():
         """Returns how many samples b has read by the cut, and by each later record whose weights a has."""
@@ -110,25 +110,25 @@ def test_a_crash_between_two_cuts_continues_at_the_place_of_the_weights_that_are
     assert expected <= place and (survives or place <= expected + 2 * SYNC)
 
 
-def test_stages_with_other_data_begin_at_their_start_and_earlier_data_continue(syncer, stored, life, loader):
+def test_stages_with_other_data_begin_at_their_start_and_earlier_data_continue(syncer, stored, incarnation, loader):
     seen = {0: [], 1000: []}
     for first in (0, 1000, 0, 1000):
         run = stored()
-        one = life(run, "a", loader(first), lambda learner, loader: loader.resume(learner))
+        one = incarnation(run, "a", loader(first), lambda learner, loader: loader.resume(learner))
         seen[first] += one.train(23)
         next(one.batches)  # A loop may take a batch before it sees that the budget is spent.
         one.stop()
         run.stop()
-    assert seen[0] == [sample - 1000 for sample in seen[1000]] == life(syncer(), "a", loader()).train(46)
+    assert seen[0] == [sample - 1000 for sample in seen[1000]] == incarnation(syncer(), "a", loader()).train(46)
 
 
 @pytest.mark.parametrize("loads_first", [False, True])
-def test_a_checkpoint_of_other_data_moves_no_position(syncer, life, loader, loads_first):
+def test_a_checkpoint_of_other_data_moves_no_position(syncer, incarnation, loader, loads_first):
     run, seen, checkpoint = syncer(), [], loader().state_dict()
     for first, steps in ((0, 5), (1000, 12), (0, 5)):
         own = loader(first)
         own.load_state_dict(checkpoint if loads_first else own.state_dict())
-        one = life(run, "a", own, one_call)
+        one = incarnation(run, "a", own, one_call)
         own.load_state_dict(own.state_dict() if loads_first else checkpoint)
         seen.append([sample - first for sample in one.train(steps)])
         checkpoint = own.state_dict()
@@ -136,41 +136,41 @@ def test_a_checkpoint_of_other_data_moves_no_position(syncer, life, loader, load
     assert seen[0] + seen[2] == seen[1][:20]
 
 
-def test_two_saved_positions_hold_in_a_run_without_a_record(syncer, life):
+def test_two_saved_positions_hold_in_a_run_without_a_record(syncer, incarnation):
     loaders = [ShareLoader(range(99), "lease", shuffle=False, name=name) for name in "ab"]
     for loader in loaders:
         loader.load_state_dict(loader.state_dict() | {"read": [0, 40]})
-    life(syncer(), "a", loaders, one_call)
+    incarnation(syncer(), "a", loaders, one_call)
     assert [int(next(iter(loader))) for loader in loaders] == [40, 40]
 
 
 @pytest.mark.parametrize("share", [(0, 1), "lease"])
-def test_the_last_report_arrives_although_its_connection_is_stuck(syncer, tap, life, share):
+def test_the_last_report_arrives_although_its_connection_is_stuck(syncer, tap, incarnation, share):
     run = syncer()
     cable = tap(run)
-    first = life(cable, "a", ShareLoader(range(10**5), share, shuffle=False))
+    first = incarnation(cable, "a", ShareLoader(range(10**5), share, shuffle=False))
     first.train(20)
     cable.connections[-1].silence("up")
     for _ in range(100):
         first.learner.step(len(next(first.batches)))
     first.stop()
-    assert life(run, "a", ShareLoader(range(10**5), share, shuffle=False)).train(1) == [120]
+    assert incarnation(run, "a", ShareLoader(range(10**5), share, shuffle=False)).train(1) == [120]
 
 
-def test_going_back_repeats_what_came_after_the_snapshot(syncer, life, loader, tmp_path):
+def test_going_back_repeats_what_came_after_the_snapshot(syncer, incarnation, loader, tmp_path):
     run = syncer(sync_every=4)
-    first = life(run, "a", loader())
+    first = incarnation(run, "a", loader())
     seen = first.train(33)
     diloco.snapshot(run.endpoint, tmp_path / "snapshot", learners="nobody")
     back = syncer(options=["--from-snapshot", str(tmp_path / "snapshot")], sync_every=4)
     merged = back.status()["run_tokens"]
-    assert (seen + first.train(30))[merged : merged + 60] == life(back, "a", loader()).train(30)
+    assert (seen + first.train(30))[merged : merged + 60] == incarnation(back, "a", loader()).train(30)
 
 
 @pytest.mark.parametrize("kind", KINDS[:4], ids=str)
-def test_the_released_calls_agree_in_any_order_and_with_an_old_checkpoint(syncer, life, kind):
+def test_the_released_calls_agree_in_any_order_and_with_an_old_checkpoint(syncer, incarnation, kind):
     run, loader = syncer(), lambda: ShareLoader(numbers(kind[0]), kind[1], 1)
-    one = life(run, "a", loader())
+    one = incarnation(run, "a", loader())
     seen, checkpoint = one.train(3), one.loader.state_dict()
     calls = [
         lambda learner, loader: learner.recover(data=loader),
@@ -179,17 +179,17 @@ def test_the_released_calls_agree_in_any_order_and_with_an_old_checkpoint(syncer
     ]
     for order in permutations(calls):
         one.stop()
-        one = life(run, "a", loader(), lambda *both, order=order: [call(*both) for call in order])
+        one = incarnation(run, "a", loader(), lambda *both, order=order: [call(*both) for call in order])
         seen += one.train(7)
-    assert seen == life(syncer(), "a", loader()).train(45)
+    assert seen == incarnation(syncer(), "a", loader()).train(45)
 
 
-def test_the_place_outlives_other_numbers_of_shards_and_of_shares(stored, life):
+def test_the_place_outlives_other_numbers_of_shards_and_of_shares(stored, incarnation):
     seen = []
     for shards, shares in [(1, [(0, 2), (1, 2)]), (2, [(0, 1)]), (1, ["lease"]), (2, [(0, 2), (1, 2)])]:
         runs = [stored("--shard", f"{at}/{shards}") for at in range(shards)]
         for index, share in enumerate(shares):
-            one = life(
+            one = incarnation(
                 ",".join(run.endpoint for run in runs), f"l{index}", ShareLoader(range(999), share, shuffle=False)
             )
             seen += one.train(10)
@@ -199,21 +199,21 @@ def test_the_place_outlives_other_numbers_of_shards_and_of_shares(stored, life):
     assert sorted(seen) == list(range(60))
 
 
-def test_a_stream_without_a_record_knows_its_epoch_from_the_tokens(syncer, life):
+def test_a_stream_without_a_record_knows_its_epoch_from_the_tokens(syncer, incarnation):
     def begin(learner, loader):
         learner.step(SAMPLES + 10)
         assert loader.resume(learner) == SAMPLES + 10 and loader.epoch == 1
 
-    assert life(syncer(), "a", ShareLoader(numbers("sequence"), (0, 1)), begin).train(1) == [11]
+    assert incarnation(syncer(), "a", ShareLoader(numbers("sequence"), (0, 1)), begin).train(1) == [11]
 
 
-def test_stored_records_and_positions_open(syncer, stored, life, tmp_path):
+def test_stored_records_and_positions_open(syncer, stored, incarnation, tmp_path):
     shutil.copytree(RELEASED / "state", tmp_path / "state")
     run, positions = stored(), json.loads((RELEASED / "positions.json").read_text())
     for (kind, share), (position, following) in zip(KINDS, positions, strict=True):
         of_run, loaded = (ShareLoader(numbers(kind), share, BATCH, name=f"{kind} {share}") for _ in range(2))
         loaded.load_state_dict(position)
-        for one in life(run, "a", of_run), life(syncer(), "a", loaded):
+        for one in incarnation(run, "a", of_run), incarnation(syncer(), "a", loaded):
             assert one.train(3) == following
             one.stop()
 
@@ -228,18 +228,18 @@ def test_stored_records_and_positions_open(syncer, stored, life, tmp_path):
         ([(0, 1), (0, 1)], 500, False),
     ],
 )
-def test_a_late_learner_with_a_taken_share_is_named(syncer, life, caplog, shares, other, overlap):
+def test_a_late_learner_with_a_taken_share_is_named(syncer, incarnation, caplog, shares, other, overlap):
     run = syncer()
-    life(run, "early", ShareLoader(numbers("indexed"), shares[0])).train(50)
-    life(run, "late", ShareLoader(numbers("indexed", other), shares[1])).train(3)
+    incarnation(run, "early", ShareLoader(numbers("indexed"), shares[0])).train(50)
+    incarnation(run, "late", ShareLoader(numbers("indexed", other), shares[1])).train(3)
     assert caplog.text.count("overlaps that of 'early'") == overlap
 
 
-def test_a_launched_learner_with_a_taken_share_is_refused(syncer, life, monkeypatch):
+def test_a_launched_learner_with_a_taken_share_is_refused(syncer, incarnation, monkeypatch):
     monkeypatch.setattr("diloco._learner.data.fixed.launched", lambda: True)
-    life(run := syncer(), "early", ShareLoader(numbers("indexed"), (0, 2))).train(50)
+    incarnation(run := syncer(), "early", ShareLoader(numbers("indexed"), (0, 2))).train(50)
     with pytest.raises(ValueError, match=r"(?s)overlaps that of 'early'.*optimizer\.epochs.*\[refused-batches\]"):
-        life(run, "late", ShareLoader(numbers("indexed"), (0, 2))).train(3)
+        incarnation(run, "late", ShareLoader(numbers("indexed"), (0, 2))).train(3)
 
 
 class Augmented:
@@ -256,9 +256,11 @@ class Augmented:
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_another_tokenizer_is_refused_and_random_augmentation_is_not(syncer, life, workers):
+def test_another_tokenizer_is_refused_and_random_augmentation_is_not(syncer, incarnation, workers):
     def join(name, /, *arguments, **options):
-        return life(run, name, ShareLoader(Augmented(*arguments), "lease", num_workers=workers, **options), one_call)
+        return incarnation(
+            run, name, ShareLoader(Augmented(*arguments), "lease", num_workers=workers, **options), one_call
+        )
 
     run, private = syncer(), random.Random(0)
     join("first", lambda: False, "a")
@@ -290,7 +292,7 @@ def test_a_digest_uses_up_neither_random_numbers_nor_a_queue():
     assert digests_of(Once(), None, {}) == [] and next(Once.samples) == 0
 
 
-def test_a_site_touches_only_its_own_files_of_a_map_style_dataset(syncer, life):
+def test_a_site_touches_only_its_own_files_of_a_map_style_dataset(syncer, incarnation):
     class Remote:
         def __init__(self):
             self.fetched = set()
@@ -303,28 +305,29 @@ def test_a_site_touches_only_its_own_files_of_a_map_style_dataset(syncer, life):
             return at
 
     run, sites = syncer(), [Remote(), Remote()]
-    lives = [
-        life(run, f"l{at}", ShareLoader(ByFile(site, 25), "lease", 4, drop_last=True)) for at, site in enumerate(sites)
+    incarnations = [
+        incarnation(run, f"l{at}", ShareLoader(ByFile(site, 25), "lease", 4, drop_last=True))
+        for at, site in enumerate(sites)
     ]
-    seen = [sample for _ in range(125) for one in lives for sample in one.train(1)]
+    seen = [sample for _ in range(125) for one in incarnations for sample in one.train(1)]
     assert seen != sorted(seen) == list(range(1000)) and [len(site.fetched) for site in sites] == [20, 21]
     with pytest.raises(ValueError, match="add up to 1000"):
         ByFile(sites[0], [500, 400])
 
 
 @pytest.mark.parametrize("stream", [lambda: Files([100] * 60), lambda: Remembering(6000)], ids=["files", "sequence"])
-def test_a_stream_is_covered_through_a_kill_and_an_outage(stored, syncer, life, stream, tmp_path):
-    run, seen, life = stored(), [], partial(life, tally=(tally := Tally()))
-    lives = {speed: life(run, f"l{speed}", ShareLoader(stream(), "lease", 4)) for speed in (1, 2, 3)}
+def test_a_stream_is_covered_through_a_kill_and_an_outage(stored, syncer, incarnation, stream, tmp_path):
+    run, seen, incarnation = stored(), [], partial(incarnation, tally=(tally := Tally()))
+    incarnations = {speed: incarnation(run, f"l{speed}", ShareLoader(stream(), "lease", 4)) for speed in (1, 2, 3)}
 
     def train_up_to(share, state="training"):
-        until(lambda: all(one.learner.stats()["state"] == state for one in lives.values()))
+        until(lambda: all(one.learner.stats()["state"] == state for one in incarnations.values()))
         while len(seen) < share * 6000:
-            seen.extend(sample for speed, one in lives.items() for sample in one.train(speed))
+            seen.extend(sample for speed, one in incarnations.items() for sample in one.train(speed))
 
     train_up_to(0.2)
-    lives[2].kill()
-    lives[2] = life(run, "l2", ShareLoader(stream(), "lease", 4))
+    incarnations[2].kill()
+    incarnations[2] = incarnation(run, "l2", ShareLoader(stream(), "lease", 4))
     train_up_to(0.4)
     run.kill()
     train_up_to(0.55, "away")
@@ -334,42 +337,44 @@ def test_a_stream_is_covered_through_a_kill_and_an_outage(stored, syncer, life, 
     until(lambda: all(one["version"][0] for one in run.status()["fragments"]))
     train_up_to(1.02)
     train_up_to(1.02 + written_off(run) / 6000)
-    assert tally.covered(lives.values(), 6000) >= 0.95
+    assert tally.covered(incarnations.values(), 6000) >= 0.95
 
 
-def test_workers_read_several_files_and_a_loop_ends_with_the_epoch(syncer, life):
-    one = life(syncer(), "a", ShareLoader(Files([9, 0, 5, 12] * 10), "lease", 4, num_workers=2))
+def test_workers_read_several_files_and_a_loop_ends_with_the_epoch(syncer, incarnation):
+    one = incarnation(syncer(), "a", ShareLoader(Files([9, 0, 5, 12] * 10), "lease", 4, num_workers=2))
     one.batches = iter(one.loader)
     seen = one.train(1000)
     assert seen != sorted(seen) == list(range(260)) and one.loader.epoch == 1
     with pytest.raises(ValueError, match="has 0 samples"):
-        life(syncer(), "a", ShareLoader(Files([0] * 16), "lease")).train(1)
+        incarnation(syncer(), "a", ShareLoader(Files([0] * 16), "lease")).train(1)
 
 
-def test_what_cannot_continue_is_said(syncer, life, caplog, monkeypatch):
+def test_what_cannot_continue_is_said(syncer, incarnation, caplog, monkeypatch):
     run = syncer()
-    first = life(run, "a", ShareLoader(numbers("files"), (0, 1)))
+    first = incarnation(run, "a", ShareLoader(numbers("files"), (0, 1)))
     first.train(5)
     first.stop()
     monkeypatch.setattr("diloco._learner.starting_over.launched", lambda: True)
-    life(run, "a", ShareLoader(numbers("files"), "lease")).train(1)
+    incarnation(run, "a", ShareLoader(numbers("files"), "lease")).train(1)
     assert "in fixed shares so far" in caplog.text and "at step 0" not in caplog.text
 
 
-def test_a_run_that_has_trained_without_a_record_says_that_the_data_begin(syncer, life, loader, caplog, monkeypatch):
-    first = life(run := syncer(), "a", ShareLoader(range(99), (0, 1)), lambda *_: None)
+def test_a_run_that_has_trained_without_a_record_says_that_the_data_begin(
+    syncer, incarnation, loader, caplog, monkeypatch
+):
+    first = incarnation(run := syncer(), "a", ShareLoader(range(99), (0, 1)), lambda *_: None)
     first.train(5)
     first.stop()
     monkeypatch.setattr("diloco._learner.starting_over.launched", lambda: True)
-    life(run, "a", loader()).train(1)
+    incarnation(run, "a", loader()).train(1)
     assert "the run has no record of them" in caplog.text
 
 
-def test_new_data_of_uneven_length_need_no_estimate(syncer, life, loader, caplog, monkeypatch):
+def test_new_data_of_uneven_length_need_no_estimate(syncer, incarnation, loader, caplog, monkeypatch):
     monkeypatch.setattr("diloco._learner.starting_over.launched", lambda: True)
     run = syncer()
     for first in (1, 1000):
-        one = life(
+        one = incarnation(
             run, "a", loader(first), lambda learner, loader: loader.resume(learner, lambda batch: int(batch.sum()))
         )
         one.train(5)

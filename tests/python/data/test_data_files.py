@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from readers import Life
+from readers import Incarnation
 from streams import Files
 
 from diloco.data import ShareLoader
@@ -35,7 +35,7 @@ def train(cleanup, syncer, tmp_path):
 
     def launch(stream, steps=1000, loops=1):
         run = syncer(options=["--state-dir", str(tmp_path)])
-        one, seen = Life(cleanup, run, "a", ShareLoader(stream, "lease", 4)), []
+        one, seen = Incarnation(cleanup, run, "a", ShareLoader(stream, "lease", 4)), []
         for _ in range(loops):
             one.batches = iter(one.loader)
             seen += one.train(steps - len(seen) // 4)
@@ -92,5 +92,5 @@ def test_a_mixture_of_endless_streams_reads_all_files(train):
 def test_fewer_than_four_files_for_each_reader_are_too_few(syncer, cleanup, caplog):
     run = syncer()
     for readers in range(1, 6):
-        Life(cleanup, run, f"l{readers}", ShareLoader(own(range(16)), "lease", 4)).train(1)
+        Incarnation(cleanup, run, f"l{readers}", ShareLoader(own(range(16)), "lease", 4)).train(1)
         assert ("[few-files]" in caplog.text) == (readers == 5)

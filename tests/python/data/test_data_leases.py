@@ -18,7 +18,7 @@ import torch
 from described import describe_launch
 from launch import SUPPORT, run_diloco
 from launched import logs, until
-from readers import Life, Tally, let_replies_arrive, written_off
+from readers import Incarnation, Tally, let_replies_arrive, written_off
 from test_data import Stream
 from toys import small_model
 
@@ -80,9 +80,9 @@ def test_spans_behave_like_sets() -> None:
 def test_an_epoch_is_covered_with_three_speeds_a_joiner_a_kill_and_a_syncer_restart(
     syncer, cleanup, tap, record_property
 ) -> None:
-    def reader(at: Any, name: str) -> Life:
+    def reader(at: Any, name: str) -> Incarnation:
         loader = ShareLoader(range(samples), "lease", 4)
-        return Life(cleanup, at, name, loader, lambda learner, _: loader.resume(learner), tally)
+        return Incarnation(cleanup, at, name, loader, lambda learner, _: loader.resume(learner), tally)
 
     samples, seen, first, tally = 20_000, [], syncer(preset="auto"), Tally()
     cable = tap(first)

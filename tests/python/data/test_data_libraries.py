@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from launch import run_diloco
 from launched import logs
-from readers import Life, Tally, written_off
+from readers import Incarnation, Tally, written_off
 from stream_ranks import continued, island, job, samples
 
 from diloco._C_light import DataOrigin
@@ -130,19 +130,19 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
     stream, syncer, cleanup, tmp_path, record_property, shuffled
 ):
     stream = stream.shuffle(1, buffer_size=20) if shuffled else stream
-    read, trained, seen, lives = {1: [], 2: [], 3: []}, {1: 0, 2: 0, 3: 0}, [], {}
+    read, trained, seen, incarnations = {1: [], 2: [], 3: []}, {1: 0, 2: 0, 3: 0}, [], {}
 
     tally = Tally()
 
     def start(*speeds):
         for speed in speeds:
-            lives[speed] = Life(
+            incarnations[speed] = Incarnation(
                 cleanup, run, f"l{speed}", ShareLoader(counting(stream, read[speed]), "lease", 2), tally=tally
             )
 
     def train_up_to(share):
         while len(seen) < share * len(ALL):
-            for speed, one in lives.items():
+            for speed, one in incarnations.items():
                 seen.extend(own := one.train(speed))
                 trained[speed] += len(own)
 
@@ -152,16 +152,16 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
     start(2)
     for share, killed in ((0.3, 3), (0.45, 2)):
         train_up_to(share)
-        lives[killed].kill()
+        incarnations[killed].kill()
         start(killed)
     train_up_to(0.6)
-    for one in lives.values():
+    for one in incarnations.values():
         one.stop()
     run.stop()
     run = syncer(options=["--state-dir", str(tmp_path)], preset="auto")
     start(2, 3, 1)
     train_up_to(1.02 + written_off(run) / len(ALL))
-    record_property("covered", covered := tally.covered(lives.values(), len(ALL)))
+    record_property("covered", covered := tally.covered(incarnations.values(), len(ALL)))
     record_property("read over trained", most := max(len(read[speed]) / trained[speed] for speed in read))
     assert covered >= 0.95 and 1 < most <= 1.2
 
@@ -169,7 +169,7 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
 def test_shuffled_files_have_orders_of_their_own_and_no_pause_between_them(stream, syncer, cleanup, monkeypatch):
     monkeypatch.setattr(datasets.config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 5)
     monkeypatch.setattr(datasets.iterable_dataset, "time", clock := Mock())
-    one = Life(cleanup, syncer(), "a", ShareLoader(stream.shuffle(1), "lease", max(LENGTHS)))
+    one = Incarnation(cleanup, syncer(), "a", ShareLoader(stream.shuffle(1), "lease", max(LENGTHS)))
     files = [one.train(1) for _ in range(8)]
     assert len({tuple(sample - min(file) for sample in file) for file in files}) == 8
     assert {call.args for call in clock.sleep.call_args_list} == {(0,)}
@@ -187,22 +187,22 @@ STAGES = {
 def test_a_shuffled_stream_continues_exactly_and_maps_little_again(syncer, cleanup, files, stages):
     shuffled = datasets.Dataset.from_dict({"id": range(32_000)}).to_iterable_dataset(files).shuffle(1, buffer_size=50)
 
-    def life(run, steps):
-        one = Life(cleanup, run, "a", ShareLoader(STAGES[stages](counting(shuffled, mapped := [])), "lease", 2))
+    def incarnation(run, steps):
+        one = Incarnation(cleanup, run, "a", ShareLoader(STAGES[stages](counting(shuffled, mapped := [])), "lease", 2))
         seen = one.train(steps)
         one.stop()
         return seen, len(mapped)
 
     run = syncer()
-    (first, at_first), (second, _), (third, to_continue) = (life(run, steps) for steps in (400, 20, 1))
-    assert first + second + third == life(syncer(), 421)[0]
+    (first, at_first), (second, _), (third, to_continue) = (incarnation(run, steps) for steps in (400, 20, 1))
+    assert first + second + third == incarnation(syncer(), 421)[0]
     assert to_continue < at_first / (2 if files == 1 else 5)
 
 
 def test_leases_keep_held_out_samples_out_and_lose_no_shuffled_ones(stream, syncer, cleanup):
     rest, run, seen = stream.shuffle(1, buffer_size=50).skip(300), syncer(), []
     for _ in range(2):
-        one = Life(cleanup, run, "a", ShareLoader(rest, "lease", 8))
+        one = Incarnation(cleanup, run, "a", ShareLoader(rest, "lease", 8))
         seen += one.train(50)
         one.stop()
     assert seen == [row["id"] for row in rest.take(800)]
@@ -216,7 +216,7 @@ def test_a_new_run_skips_what_a_checkpoint_has_read_of_the_files(
     stream, syncer, cleanup, caplog, share, skipped, first
 ):
     begin_at(loader := ShareLoader(stream, share, 8), DataOrigin(skipped, 0.5))
-    assert Life(cleanup, syncer(), "a", loader).train(2) == ALL[first : first + 16]
+    assert Incarnation(cleanup, syncer(), "a", loader).train(2) == ALL[first : first + 16]
     assert ("[data-position]" in caplog.text) == (share == (0, 2))
 
 
@@ -259,7 +259,7 @@ def test_a_learner_that_is_added_for_a_later_stage_skips_nothing_of_its_stream(s
     run = syncer()
     for name, data, first in (("a", stream, 300), ("b", stream.skip(1000), 1000)):
         begin_at(loader := ShareLoader(data, (0, 1), 8), DataOrigin(300, 0.5))
-        one = Life(cleanup, run, name, loader)
+        one = Incarnation(cleanup, run, name, loader)
         assert one.train(2) == ALL[first : first + 16]
         one.stop()
 
@@ -268,6 +268,6 @@ def test_a_script_under_trainer_leases_its_stream_unless_the_run_has_it_in_share
     monkeypatch.setenv("DILOCO_SYNCER", (run := syncer()).endpoint)
     few = stream.shard(21, 0)
     assert few.num_shards == 2 and share_for(few) == "lease"
-    one = Life(cleanup, run, "a", ShareLoader(few, (0, 2), 8))
+    one = Incarnation(cleanup, run, "a", ShareLoader(few, (0, 2), 8))
     one.train(2), one.stop()
     assert (share_for(few), share_for(stream)) == ((0, 1), "lease")

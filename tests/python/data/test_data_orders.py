@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from readers import Life
+from readers import Incarnation
 from streams import Files
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
@@ -51,8 +51,8 @@ class Shuffled(IterableDataset):
 
 def seen_by_two(cleanup, run, make, **options):
     """Returns how often each sample comes in the steps of one epoch."""
-    lives = [Life(cleanup, run, name, ShareLoader(make(), "lease", 4, **options)) for name in "ab"]
-    return Counter(sample for _ in range(SAMPLES // 8) for one in lives for sample in one.train(1))
+    incarnations = [Incarnation(cleanup, run, name, ShareLoader(make(), "lease", 4, **options)) for name in "ab"]
+    return Counter(sample for _ in range(SAMPLES // 8) for one in incarnations for sample in one.train(1))
 
 
 @pytest.mark.parametrize(
@@ -67,8 +67,8 @@ def test_a_shuffle_without_a_seed_has_one_order_in_all_learners(cleanup, syncer,
 def test_a_stream_whose_order_cannot_be_repeated_is_refused(cleanup, syncer):
     run, stream = syncer(), Shuffled(lambda _: np.random.default_rng())
     with pytest.raises(ValueError, match=r"one order in all learners.*identity=.*\[refused-data\]"):
-        Life(cleanup, run, "a", ShareLoader(stream, "lease", 4))
-    assert len(Life(cleanup, run, "b", ShareLoader(stream, "lease", 4, identity="new samples")).train(2)) == 8
+        Incarnation(cleanup, run, "a", ShareLoader(stream, "lease", 4))
+    assert len(Incarnation(cleanup, run, "b", ShareLoader(stream, "lease", 4, identity="new samples")).train(2)) == 8
 
 
 def test_a_stream_with_a_seeded_generator_of_its_own_is_not_refused(cleanup, syncer):
@@ -92,9 +92,9 @@ def test_such_a_file_is_named_if_its_size_was_not_known(cleanup, syncer, caplog)
     stream = Files(0)
     stream.files = [list(range(sum(SIZES[:at]), sum(SIZES[: at + 1]))) for at in range(len(SIZES))]
     run = syncer()
-    lives = [Life(cleanup, run, name, ShareLoader(stream, "lease", 4)) for name in "ab"]
+    incarnations = [Incarnation(cleanup, run, name, ShareLoader(stream, "lease", 4)) for name in "ab"]
     for _ in range(150):
-        for one in lives:
+        for one in incarnations:
             one.train(1)
     assert "has 420 samples and others about 20" in caplog.text
 
@@ -105,7 +105,9 @@ def test_a_stream_that_forms_its_own_batches_is_leased_by_batch(cleanup, syncer)
             return iter(np.arange(SAMPLES).reshape(-1, 4))
 
     run = syncer()
-    lives = [Life(cleanup, run, name, share_of(DataLoader(Batched(), None), "lease", 0, (0, 1))) for name in "ab"]
-    batches = [one.train(1) for _ in range(20) for one in lives]
+    incarnations = [
+        Incarnation(cleanup, run, name, share_of(DataLoader(Batched(), None), "lease", 0, (0, 1))) for name in "ab"
+    ]
+    batches = [one.train(1) for _ in range(20) for one in incarnations]
     assert len({batch[0] for batch in batches}) == 40
     assert all(batch == list(range(batch[0], batch[0] + 4)) for batch in batches)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from launched import until
-from readers import Life, attach, one_call
+from readers import Incarnation, attach, one_call
 from streams import Files
 from toys import small_model
 
@@ -25,36 +25,36 @@ CALLS = {
 
 
 @pytest.fixture
-def life(cleanup):
-    return partial(Life, cleanup)
+def incarnation(cleanup):
+    return partial(Incarnation, cleanup)
 
 
 @pytest.mark.parametrize("has_other_data", [False, True])
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("order", ["load {}", "{} load"])
-def test_the_runs_position_outranks_a_loaded_one_under_any_call(syncer, life, order, call, has_other_data):
+def test_the_runs_position_outranks_a_loaded_one_under_any_call(syncer, incarnation, order, call, has_other_data):
     calls, following = order.format(call), 20
     run, loader = syncer(), partial(ShareLoader, share=(0, 1), shuffle=False)
     for size in [50] * has_other_data + [99]:
-        first = life(run, "a", loader(range(size)))
+        first = incarnation(run, "a", loader(range(size)))
         _, position, _ = first.train(3), first.loader.state_dict(), first.train(17)
         first.stop()
     known = CALLS | {"load": lambda _, loader: loader.load_state_dict(position)}
-    second = life(run, "a", loader(range(99)), lambda *both: [known[call](*both) for call in calls.split()])
+    second = incarnation(run, "a", loader(range(99)), lambda *both: [known[call](*both) for call in calls.split()])
     assert second.train(1) == [following]
     second.stop()
-    third = life(run, "a", loader(range(99)))
+    third = incarnation(run, "a", loader(range(99)))
     assert third.train(1) == [following + 1]
     third.stop()
-    assert life(run, "a", loader(range(99), name="again")).train(1) == [0]
+    assert incarnation(run, "a", loader(range(99), name="again")).train(1) == [0]
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_learner_whose_samples_differ_is_refused_under_any_call(syncer, life, call):
+def test_a_learner_whose_samples_differ_is_refused_under_any_call(syncer, incarnation, call):
     run = syncer()
-    life(run, "a", ShareLoader(range(1000), "lease"), CALLS[call])
+    incarnation(run, "a", ShareLoader(range(1000), "lease"), CALLS[call])
     with pytest.raises(ValueError, match=r"\[refused-data\]"):
-        life(run, "b", ShareLoader(range(1000, 2000), "lease"), CALLS[call])
+        incarnation(run, "b", ShareLoader(range(1000, 2000), "lease"), CALLS[call])
 
 
 def test_a_stream_is_divided_by_sample_after_a_position_of_version_0_1():
@@ -74,24 +74,24 @@ def stored_loaders():
     }
 
 
-def test_a_stored_record_gives_back_what_its_weights_lack(syncer, life, tmp_path):
+def test_a_stored_record_gives_back_what_its_weights_lack(syncer, incarnation, tmp_path):
     sample = shutil.copytree(Path(__file__).parents[2] / "released/data-2", tmp_path / "sample")
     run = syncer(options=["--state-dir", str(sample / "state")], sync_every=8, num_fragments=2)
     expected = json.loads((sample / "expected.json").read_text())
     assert run.status()["counted_tokens"] == expected["counted_tokens"] != run.status()["trained"]
     for name, loader in stored_loaders().items():
-        one = life(run, name, loader)
+        one = incarnation(run, name, loader)
         assert one.train(3) == [sample % 1000 for sample in expected["next"][name]]
         one.stop()
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_a_run_that_began_from_a_checkpoint_keeps_its_origin(syncer, life, tmp_path, version):
+def test_a_run_that_began_from_a_checkpoint_keeps_its_origin(syncer, incarnation, tmp_path, version):
     """The stored run has read ten samples since. Its script now loads a later checkpoint."""
     state = shutil.copytree(Path(__file__).parents[2] / f"released/origin-{version}", tmp_path / "state")
     run = syncer(options=["--state-dir", str(state)], preset="auto", sync_every=8, num_fragments=2)
     begin_at(loader := ShareLoader(range(1000), "lease", shuffle=False), DataOrigin(700, 0.9))
-    assert life(run, "a", loader).train(2) == [310, 311]
+    assert incarnation(run, "a", loader).train(2) == [310, 311]
     assert origin_of(loader) == (300, pytest.approx(1 / 3))
     assert [(one["order"], one["origin"]["samples"]) for one in run.status()["data"]] == [("shuffle=False", 300)]
     stored = description_of(loader).replace("=False'", "=False, after 300 samples and 0.333333333 of the schedule'")

@@ -37,7 +37,7 @@ def site(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("lives", "warnings"),
+    ("incarnations", "warnings"),
     [
         ([(0, 1, 2, 3)], 0),
         ([(0, 2, 4)], 1),
@@ -48,8 +48,8 @@ def site(tmp_path, monkeypatch):
         ([(5, 6)], 0),  # A run of 0.3.0 has no record.
     ],
 )
-def test_a_whole_epoch_without_the_first_learner_is_named_once(site, lives, warnings):
-    for epochs in lives:
+def test_a_whole_epoch_without_the_first_learner_is_named_once(site, incarnations, warnings):
+    for epochs in incarnations:
         site.train(*epochs)
     assert site.warnings == ["epochs-missed"] * warnings
 

@@ -141,7 +141,7 @@ def test_a_launch_under_pretrain_survives_a_kill(program, warm_starts, tmp_path)
     for name in ("learner-0", "learner-1"):
         training(out, name)
     os.kill(int((tmp_path / "pid-1-1").read_text()), signal.SIGKILL)
-    training(out, "learner-1", life=2)
+    training(out, "learner-1", incarnation=2)
     (tmp_path / "hurry").touch()
     assert launcher.wait() == 0, launcher.tail() + logs(out)
     exported = load_file(out / "model.safetensors")

@@ -151,7 +151,7 @@ def test_a_returning_learner_goes_on_at_the_donors_step(make: Callable[..., Trai
 
 
 def test_save_and_resume(make: Callable[..., Trainer], caplog: pytest.LogCaptureFixture) -> None:
-    """The checkpoint has our part; the resumed life takes its weights before it joins, and goes on counting."""
+    """The checkpoint has our part; the resumed incarnation takes its weights before it joins, and goes on counting."""
     with alone(sync_every=5) as syncer, caplog.at_level(logging.WARNING, "diloco"):
         first = make(max_steps=12, save_strategy="steps", save_steps=6)
         join(first, syncer.endpoint, learner_id="a")

@@ -288,17 +288,17 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
 
     (base := language_model(vocab_size=50257, tie_word_embeddings=True)).save_pretrained("base")
     run = ["--preset", "auto", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
-    for life, context in enumerate((32, 64), 1):
+    for incarnation, context in enumerate((32, 64), 1):
         first = launch(*run, "--ranks", 2, "--out", "run", "train.py", context)
         first.wait_line("lets another site join", stream="stdout")
-        if life == 1:
+        if incarnation == 1:
             assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
         else:
             Path("lyon/model/config.json").write_text("mine")
         second = launch("--join", "lyon.invite", "--out", "lyon", "train.py", context, "/lyon/base")
         for learner in ("learner-0", "lyon.learner-0"):
-            training(tmp_path / "run", learner, life)
-        if life == 1:
+            training(tmp_path / "run", learner, incarnation)
+        if incarnation == 1:
             for launcher in (second, first):
                 launcher.send_signal(signal.SIGINT)
                 assert launcher.wait(200) == 130, launcher.tail()

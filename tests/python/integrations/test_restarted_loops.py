@@ -587,15 +587,15 @@ CARRIED = {
 
 
 @pytest.mark.parametrize("text", CARRIED.values(), ids=CARRIED)
-def test_a_second_life_gets_the_variables_of_the_first(tmp_path, text):
+def test_a_second_incarnation_gets_the_variables_of_the_first(tmp_path, text):
     def begin_epoch(loops):
-        if not lives:
-            return lives.append(Variables(loops, Extent(loops, 1)))
-        (variables := lives.pop()).loops = loops
+        if not incarnations:
+            return incarnations.append(Variables(loops, Extent(loops, 1)))
+        (variables := incarnations.pop()).loops = loops
         records.append(variables.changed())
         return variables.restore(records[0][0])
 
-    lives, records = [], []
+    incarnations, records = [], []
     assert [run_loop(tmp_path, f"a.loss = {loss}|{text}", begin_epoch)["x"] for loss in (10, 1)] == [20, 11]
     assert all(values.keys() <= {"x", "h", "m", "t.x", "self.x"} and not lost for values, lost in records)
 
@@ -633,8 +633,8 @@ def test_patience_is_what_decides_the_stop_and_counters_are_never_set_back(tmp_p
 
 
 @pytest.fixture
-def life(tmp_path, monkeypatch):
-    """Gives the block the files of one life of a learner, in a working directory that has d/old.npy."""
+def incarnation(tmp_path, monkeypatch):
+    """Gives the block the files of one incarnation of a learner, in a working directory that has d/old.npy."""
 
     @contextmanager
     def live(*, leads):
@@ -676,10 +676,10 @@ def tree():
         "Path('s').write_bytes(st.save({'a': torch.ones(1)})); assert st.load_file('s')['a'] == 1",
     ],
 )
-def test_an_overlay_shows_what_the_script_alone_would_see_and_changes_no_file(life, tmp_path, line, leads):
+def test_an_overlay_shows_what_the_script_alone_would_see_and_changes_no_file(incarnation, tmp_path, line, leads):
     text = f"import os, shutil, tempfile, numpy, torch, safetensors.torch as st|from pathlib import Path|{line}"
     (script := tmp_path / "script.py").write_text(text.replace("|", "\n"))
-    with life(leads=leads) as files:
+    with incarnation(leads=leads) as files:
         files.switch(lambda: leads)
         runpy.run_path(str(script))
         seen = tree()
@@ -689,23 +689,23 @@ def test_an_overlay_shows_what_the_script_alone_would_see_and_changes_no_file(li
     assert seen == tree()
 
 
-def test_a_path_decides_whether_a_second_learner_writes_a_real_file(life, tmp_path, monkeypatch):
+def test_a_path_decides_whether_a_second_learner_writes_a_real_file(incarnation, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", "/home/user"), monkeypatch.setenv("HF_HOME", "/scratch/hub")
     of_script = ["out/best.pt", "/tmp/results/best.pt", "/home/user/out/log", "/scratch/out/log", "../out/log"]
     of_others = ["/home/user/.triton/a", "/scratch/hub/a", "wandb/a", "__pycache__/a", "/tmp/torchinductor_user/a"]
     of_others += [f"{tmp_path.parent}/{name}" for name in ("state/learners/a", "run.json.tmp.1", "learner-0.lock")]
-    with life(leads=False) as files:
+    with incarnation(leads=False) as files:
         found = [name for name in (*of_script, *of_others, os.devnull) if files.is_the_scripts(Path(name).resolve())]
     assert found == of_script
 
 
-def test_a_second_learner_loads_the_model_and_the_tokenizer_that_it_has_saved(life):
+def test_a_second_learner_loads_the_model_and_the_tokenizer_that_it_has_saved(incarnation):
     from tokenizers import Tokenizer, models
     from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
     from unchanged.counting_task import make_model
 
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.WordLevel({"a": 0, "b": 1}, "a")))
-    with life(leads=False) as files:
+    with incarnation(leads=False) as files:
         files.switch(None)
         for one in (tokenizer, model := make_model()):
             one.save_pretrained(FileCalls(files).destination("best"))
@@ -715,17 +715,17 @@ def test_a_second_learner_loads_the_model_and_the_tokenizer_that_it_has_saved(li
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
-def test_a_second_learners_distributed_checkpoint_stays_in_its_view(life):
-    with life(leads=False) as files:
+def test_a_second_learners_distributed_checkpoint_stays_in_its_view(incarnation):
+    with incarnation(leads=False) as files:
         files.switch(None)
         dcp.save({"a": torch.ones(1)}, checkpoint_id="shards")
         dcp.load(state := {"a": torch.zeros(1)}, checkpoint_id="shards")
     assert state["a"] == 1 and os.listdir() == ["d"]
 
 
-def test_what_precedes_the_loop_changes_only_the_files_that_are_not_the_loops(life):
+def test_what_precedes_the_loop_changes_only_the_files_that_are_not_the_loops(incarnation):
     for number in "12":
-        with life(leads=True) as files:
+        with incarnation(leads=True) as files:
             Path("settings").write_text(number), Path("rows").write_text("header ")
             files.discard(Ranks()), files.switch(None)
             with Path("rows").open("a") as rows:
@@ -734,8 +734,8 @@ def test_what_precedes_the_loop_changes_only_the_files_that_are_not_the_loops(li
     assert (Path("settings").read_text(), Path("rows").read_text()) == ("2", "header 12")
 
 
-def test_the_rest_of_a_script_is_real_when_it_leaves_a_repeated_epoch(life, tmp_path):
+def test_the_rest_of_a_script_is_real_when_it_leaves_a_repeated_epoch(incarnation, tmp_path):
     text = f"import shutil|{EPOCHS}shutil.move('d/old.npy', 'best')| break|shutil.copy('best', 'final')"
-    with life(leads=True) as files:
+    with incarnation(leads=True) as files:
         run_loop(tmp_path, text, lambda loops: files.switch(loops[-1].is_running))
     assert tree() == {"d": True, "d/old.npy": b"old", "final": b"old"}

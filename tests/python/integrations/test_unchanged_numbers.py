@@ -149,7 +149,7 @@ class Shadow:
 
 
 def test_only_the_tensors_that_change_beside_the_model_are_kept_with_their_counters():
-    def life(saved, steps):
+    def incarnation(saved, steps):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
         objects = {"model": model, "teacher": copy.deepcopy(model), "ema": copy.deepcopy(model)}
@@ -164,9 +164,9 @@ def test_only_the_tensors_that_change_beside_the_model_are_kept_with_their_count
             objects["options"].steps += 1
         return unpack(as_bytes(pack(averages.state_dict())))
 
-    whole = life(None, 3)
+    whole = incarnation(None, 3)
     assert {path.partition(".")[0] for path in whole} == {"ema", "shadow"} and len(whole) == 2 + 4 + 1
-    torch.testing.assert_close(life(life(None, 2), 1), whole)
+    torch.testing.assert_close(incarnation(incarnation(None, 2), 1), whole)
 
 
 def test_master_weights_and_another_models_parameters_are_not_taken_for_those_of_a_loss():

@@ -187,7 +187,7 @@ def test_a_learner_continues_its_epoch_and_schedule_after_a_stop_and_after_a_kil
     launched.launch(kind, {}, words, KILL_AT=170)
     assert "with 1 learner restart" in launched.end() and "[no-donor]" in launched.first_log()
     rows = launched.batches()
-    first, second, third = ([*life] for _, life in groupby(rows, itemgetter("pid")))
+    first, second, third = ([*incarnation] for _, incarnation in groupby(rows, itemgetter("pid")))
     if kind == "accelerate":  # Each repeated epoch has one batch, on which no step is made.
         second, third = second[1:], third[2:]
         rows = first + second + third

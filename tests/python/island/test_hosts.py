@@ -96,7 +96,7 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
     undisturbed(b, step)
     undisturbed(a1, of_a)
 
-    # a2 cannot reach the syncer: the island trains on as one, away from the run, and comes back with the same life.
+    # a2 cannot reach the syncer: the island trains on as one, away from the run, and returns as the same incarnation.
     event, of_a = syncer.mark(), a1.mark()
     site.up["a2"].unplug()
     assert syncer.wait_for("leave", of("a"), start=event)["why"].startswith("part 1 silent")
@@ -106,8 +106,8 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
     site.up["a2"].plug()
     syncer.wait_merges("a", 2)
     undisturbed(a1, of_a)
-    lives = {seen["incarnation"] for seen in syncer.events if seen["event"] == "join" and seen["learner"] == "a"}
-    assert lives == {first}
+    incarnations = {seen["incarnation"] for seen in syncer.events if seen["event"] == "join" and seen["learner"] == "a"}
+    assert incarnations == {first}
 
     # a2 is gone altogether: its island stands still until its own timeout, ends, waits for the host; nobody else does.
     event, of_b, said = syncer.mark(), b.mark(), lines(a1, a2)

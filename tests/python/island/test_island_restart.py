@@ -16,7 +16,7 @@ Start = Callable[..., Job]
 STEP_S = 0.004
 
 
-def lives(syncer: Any, learner_id: str) -> dict[str, Any]:
+def row_of(syncer: Any, learner_id: str) -> dict[str, Any]:
     row: dict[str, Any] = next(row for row in syncer.status()["learners"] if row["id"] == learner_id)
     return row
 
@@ -34,7 +34,7 @@ def test_torchrun_restarts_an_island_whose_rank_was_killed(run: Any, ranks: Star
     for name in ("island", "other"):
         syncer.wait_merges(name, 4, start=0)
     first = [one["incarnation"] for one in island.every("joined")]
-    assert first[0] == first[1] == lives(syncer, "island")["incarnation"]
+    assert first[0] == first[1] == row_of(syncer, "island")["incarnation"]
 
     start, killed = island.mark(), time.monotonic()
     os.kill(island.pid(1), signal.SIGKILL)
@@ -42,7 +42,7 @@ def test_torchrun_restarts_an_island_whose_rank_was_killed(run: Any, ranks: Star
     assert again[0] == again[1] != first[0]
     syncer.wait_merges("island", 4)
     syncer.wait_merges("other", 4)
-    row = lives(syncer, "island")
+    row = row_of(syncer, "island")
     assert (row["lives"], row["incarnation"], row["state"]) == (2, again[0], "live")
     back = time.monotonic()
 
@@ -70,7 +70,7 @@ def test_an_island_comes_back_with_another_number_of_ranks(run: Any, ranks: Star
         seen.append(island.wait("joined")["incarnation"])
         for name in ("island", "other"):
             syncer.wait_merges(name, 4, start=start)
-        row = lives(syncer, "island")
+        row = row_of(syncer, "island")
         assert (row["lives"], row["incarnation"], row["state"]) == (len(seen), seen[-1], "live")
         if size < 3:
             island.end()
@@ -106,7 +106,7 @@ def test_a_rank_that_outlives_its_island_is_not_heard(run: Any, ranks: Start, ta
     assert first.events("error", 1)
     syncer.wait_merges("island", 4)
     assert not [e for e in syncer.events[start:] if e["event"] == "merge" and old in str(e)]
-    assert (lives(syncer, "island")["lives"], lives(syncer, "island")["incarnation"]) == (2, new)
+    assert (row_of(syncer, "island")["lives"], row_of(syncer, "island")["incarnation"]) == (2, new)
     # Nor can anybody speak for it: its number is taken, and its session is over.
     with RawPeer(syncer.endpoint) as peer:
         peer.send("lane", pack({"part": []}), incarnation=int(old, 16), session=1, part=1, parts=2, transfer=1)

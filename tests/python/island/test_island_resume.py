@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
+from incarnations import ALONE, syncer
 from island_checkpoints import CUT, STEPS, Tied
 from island_ranks import Job
 from island_task import BATCH
-from lives import ALONE, syncer
 from safetensors.torch import load_model
 from toys import QUICK
 
@@ -36,7 +36,7 @@ def uninterrupted(ranks: Start, tmp_path_factory: pytest.TempPathFactory) -> Cal
 def halves(
     ranks: Start, path: Path, saver: str, before: tuple[str, int], after: tuple[str, int], kind: str, **settings: Any
 ) -> tuple[Any, Any, Any]:
-    """The same of a run in two lives."""
+    """The same of a run in two incarnations."""
     with syncer(**ALONE | settings) as running:
         arguments = {"kind": kind, "syncer": running.endpoint, "path": str(path), "saver": saver}
         firsts = ranks("first_half", before[1], how=before[0], **arguments).finish()

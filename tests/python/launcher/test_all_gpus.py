@@ -19,7 +19,7 @@ from launched import events, logs, until
 from diloco._lab.testing import Process
 
 README = Path(__file__).parents[3] / "README.md"
-TOKENS = 20_000  # Each life of a learner trains on so many. A step of one rank has 128.
+TOKENS = 20_000  # Each incarnation of a learner trains on so many. A step of one rank has 128.
 PATIENCE_S = 150
 
 

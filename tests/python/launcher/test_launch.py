@@ -56,7 +56,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     os.kill(syncer_pids(out)[0], signal.SIGKILL)
     first.wait_line("learner-0 died; restart 1;", stream="stdout")
     first.wait_line("was killed by signal 9 (Killed); restart 1;", stream="stdout")
-    again = training(out, "learner-0", life=2)
+    again = training(out, "learner-0", incarnation=2)
     assert [shard["error"] for shard in status_of(out)["shards"]] == ["", ""]
     (url,) = re.findall(r"Watch it at (http://127.0.0.1:\d+/) ", "\n".join(first.stdout_lines))
     until(lambda: view_at(url)["shards_answering"] == 2)  # also after the restart of one
@@ -75,7 +75,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     (tokens,) = re.findall(r"has trained on ([\d,]+) steps", "\n".join(first.stdout_lines))
 
     second = program(*command, module="diloco")
-    last = training(out, "learner-0", life=3), training(out, "learner-1", life=2)
+    last = training(out, "learner-0", incarnation=3), training(out, "learner-1", incarnation=2)
     (tmp_path / "hurry").touch()  # only now, or one learner may spend the budget while the other starts
     assert second.wait() == 0, second.tail() + logs(out)
     said = "\n".join(second.stdout_lines)
@@ -376,7 +376,7 @@ def test_the_share_of_merged_tokens_needs_attention_only_if_it_is_low() -> None:
     )
 
 
-def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_path) -> None:
+def test_a_lost_syncer_is_quoted_from_the_incarnation_that_failed(program, nobody, tmp_path) -> None:
     words = ["--learners", 1, "--max-restarts", 0, "--preset", "auto", *SMALL, "--out", "run", SCRIPT]
     launcher = program("launch", *words, nobody, tmp_path, module="diloco", cwd=tmp_path)
     training(tmp_path / "run", "learner-0")

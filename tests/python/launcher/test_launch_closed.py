@@ -98,7 +98,7 @@ def test_a_run_behind_a_mapped_port_moves_and_keeps_its_invitations(host, tap, l
     lost = run_diloco(*documented("doctor"), place=here, cwd=tmp_path)
     assert lost.returncode == 1 and "Give --syncer" in lost.stdout
     lyon = launch(documented(":40567", {"203.0.113.7:40567": new.endpoint}), here)
-    training(out, "lyon.learner-0", life=2)
+    training(out, "lyon.learner-0", incarnation=2)
 
     invite(tmp_path, "oslo")  # It only asks, so the end of the run must not wait for it.
     done = run_diloco("doctor", "--join", "oslo.invite", "--json", "doctor.json", place=here, cwd=tmp_path)
@@ -124,7 +124,7 @@ def test_a_site_trains_through_a_squid_that_cuts_every_connection(host, process,
         assert set(re.findall(r"127\.0\.0\.1:\d+", said)) <= {"127.0.0.1:29410", Squid.ADDRESS, *more}
 
     lyon = launch(join, here, env=env)
-    life = training(out, "lyon.learner-0")
+    incarnation = training(out, "lyon.learner-0")
     pid = json.loads((tmp_path / "lyon/launch.json").read_text())["pid"]
     shown = shown_by(pid, "cmdline") + shown_by(pid, "environ")
     assert b"--proxy=http://ada@" in shown and TELLTALE.encode() not in shown
@@ -134,8 +134,8 @@ def test_a_site_trains_through_a_squid_that_cuts_every_connection(host, process,
         squid = process(Squid, here, tmp_path)
         merged_again(out, "lyon")
     end_with_one_model(tmp_path, lyon=lyon, run1=first)
-    assert sum(one["incarnation"] == life["incarnation"] for one in events(out, "join")) > 3
-    assert_delivered(out, life)
+    assert sum(one["incarnation"] == incarnation["incarnation"] for one in events(out, "join")) > 3
+    assert_delivered(out, incarnation)
     assert "exact:" in run_diloco("audit", "run1", "lyon", cwd=tmp_path).stdout
     (holder,) = (one for one in tmp_path.rglob("*") if one.is_file() and TELLTALE.encode() in one.read_bytes())
     assert holder.name == "proxy.secret" and not holder.stat().st_mode & 0o077 and TELLTALE not in lyon.tail(9999)
@@ -163,15 +163,15 @@ def test_sites_without_an_open_port_meet_through_ssh(host, link, process, launch
     invite(tmp_path, "lyon"), invite(tmp_path, "oslo")
     lyon = launch(documented(":40567", {"--syncer 203.0.113.7:40567": ""}), hosts["lyon"])
     oslo = launch(documented("oslo.invite"), hosts["oslo"])
-    lives = [training(out, f"{site}.learner-0") for site in ("lyon", "oslo")]
+    incarnations = [training(out, f"{site}.learner-0") for site in ("lyon", "oslo")]
     assert "invited site" in run_diloco("ctl", "oslo", "pause", place=hosts["oslo"], cwd=tmp_path).stderr
     reverse.kill()
     lyon.wait_line("The syncer does not answer", stream="stdout")
     ssh("first", " -R ", relay["first"], "remote forward success")
     merged_again(out, "lyon"), merged_again(out, "oslo")
     end_with_one_model(tmp_path, lyon=lyon, oslo=oslo, run1=first)
-    for life in lives:
-        assert_delivered(out, life)
+    for incarnation in incarnations:
+        assert_delivered(out, incarnation)
 
 
 def test_a_download_goes_on_after_each_cut(syncer, tap):

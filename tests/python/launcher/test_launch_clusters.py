@@ -54,7 +54,7 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
     assert without_keys.returncode == 1 and "wants keys" in without_keys.stderr
 
     cluster.ask("scontrol", "requeue", job)
-    stays, lost = (training(out, name, life=2) for name in ("learner-0", "learner-1"))
+    stays, lost = (training(out, name, incarnation=2) for name in ("learner-0", "learner-1"))
     progress = out / "logs/launch.log"
     for text in ("The launch was stopped.", "load it with", "Continuing the run with"):
         assert text in progress.read_text(), logs(out)
@@ -81,7 +81,7 @@ def test_a_preempted_job_is_saved_and_continues_with_its_optimizer_state(host, p
     assert run_diloco(*words, env=cluster.env, place=cluster.host, cwd=home).returncode == 0
     training(out, "learner-0")
     cluster.ask("sbatch", "--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=true")
-    training(out, "learner-0", life=2)
+    training(out, "learner-0", incarnation=2)
     said = (out / "logs/launch.log").read_text()
     assert "load it with" in said and "used up" not in said, said
     seen = torch.load(home / "seen/start-0-0")
@@ -198,7 +198,7 @@ def test_pods_go_back_to_a_snapshot_although_an_earlier_one_still_trains(host, p
     syncer = start(manifests, "-syncer")
     syncer.wait_line("allow-list", stream="stdout")
     start(manifests, "-learners")
-    training(run.path, "learner-0", life=2)
+    training(run.path, "learner-0", incarnation=2)
     recovered = sorted(events(run.path, "recover"), key=lambda event: event["fragment"])
     assert [event["from_version"] for event in recovered] == read_index(good)["versions"]
     steps = unpack(good / "learner-0-part-0.safetensors")["account"]["steps"]
@@ -244,9 +244,9 @@ def test_stop_completes_all_pods_and_a_later_error_does_not_count_against_a_job(
     manifests = write_manifests(tmp_path, "--learners", 1, "--preset", "auto", script, "a:9", tmp_path)
     start = partial(start_pod, process, node_of(manifests, "127.0.0.1", host, tmp_path), tmp_path, manifests)
     syncer, learner = start("-syncer"), start("-learner-0")
-    life = training(out, "learner-0")
+    incarnation = training(out, "learner-0")
     assert (run_diloco("stop", out).returncode, syncer.wait(), learner.wait()) == (0, 0, 0), syncer.tail()
-    assert_delivered(out, life)
+    assert_delivered(out, incarnation)
 
     script.write_text("raise OSError")
     syncer, learner = start("-syncer"), start("-learner-0")
@@ -271,8 +271,8 @@ def test_a_script_that_fails_starts_again_in_its_pod_until_it_keeps_failing(host
     evicted.send_signal(signal.SIGTERM)
     assert evicted.wait() == 143
     learner = start("-learner-0")  # It knows from its start that the run has trained.
-    os.kill(training(out, "learner-0", life=2)["pid"], signal.SIGKILL)
-    second = training(out, "learner-0", life=3)
+    os.kill(training(out, "learner-0", incarnation=2)["pid"], signal.SIGKILL)
+    second = training(out, "learner-0", incarnation=3)
     assert learner.running
 
     script.write_text("raise OSError")

@@ -21,10 +21,10 @@ def codes_of(actions):
 
 
 def codes_after(fault, size=3, **changes):
-    """Returns what all sites say in a simulated life in which the first site meets one fault."""
+    """Returns what all sites say in a simulated scenario in which the first site meets one fault."""
     plan = Plan(0, 1, 1, "asks", 0, False, None, True)._replace(**changes)
     world = World(plan, [Event(0, Phase.TRAINING, 4, fault, size)])
-    world.live()
+    world.run()
     return codes_of(line[3] for line in world.story)
 
 

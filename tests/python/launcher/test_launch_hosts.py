@@ -1,4 +1,4 @@
-"""Sites that host shards, with real processes. test_lives.py has the launcher's decisions under every kind of fault."""
+"""Sites that host shards, with real processes. test_launch_scenarios.py has the launcher's decisions under faults."""
 
 from __future__ import annotations
 
@@ -194,7 +194,7 @@ def test_a_run_whose_sites_are_all_killed_continues_from_the_hosts_weights(sites
     earlier = len(events(sites.out, "recover"))
     sites.launch("first")
     sites.launch("lyon")
-    training(sites.out, "learner-0", life=2)
+    training(sites.out, "learner-0", incarnation=2)
     continued = {one["fragment"]: one["from_version"][1] for one in events(sites.out, "recover")}
     assert len(events(sites.out, "recover")) > earlier and all(continued[p] >= n - 3 for p, n in enumerate(reached))
     sites.await_hosts("lyon")
@@ -227,7 +227,7 @@ def test_a_run_with_hosts_goes_back_to_a_snapshot(sites, tmp_path):
     sites.await_end("first", status=128 + signal.SIGINT)
     assert not sites.marks() and (sites.out / "model.safetensors").exists()
     sites.launch("first", "--from-snapshot", tmp_path / "snapshot")
-    training(sites.out, "lyon.learner-0", life=2)
+    training(sites.out, "lyon.learner-0", incarnation=2)
     assert all(any(one["from_version"] == version for one in events(sites.out, "recover")) for version in versions)
     sites.await_hosts("lyon")
     sites.finish("first", "lyon")

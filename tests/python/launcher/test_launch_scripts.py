@@ -74,7 +74,7 @@ def test_a_script_with_its_own_seed_and_the_recovered_step_is_left_alone(program
     training(out, "learner-1")
     until(lambda: all(row["loss"] for row in status_of(out)["learners"]))
     (out / "learners/learner-1/die").touch()
-    training(out, "learner-1", life=2)
+    training(out, "learner-1", incarnation=2)
     (tmp_path / "end").touch()
     assert launcher.wait() == 0, launcher.tail() + logs(out)
     said = "\n".join(launcher.stdout_lines)
@@ -84,7 +84,7 @@ def test_a_script_with_its_own_seed_and_the_recovered_step_is_left_alone(program
 
 
 class Restarted:
-    """The second life of a launched learner. Each method is what a script does before its loop."""
+    """The second incarnation of a launched learner. Each method is what a script does before its loop."""
 
     def __init__(self, syncer):
         self.model = torch.nn.Linear(4, 4)
@@ -165,9 +165,9 @@ def restarted(monkeypatch, tmp_path):
     monkeypatch.setattr(DataLoader, "__iter__", DataLoader.__iter__)
     monkeypatch.setattr(unattached, "seen", unattached._Seen())
     with diloco.Syncer(preset="none", max_tokens=1000, shutdown_s=0.1) as syncer:
-        life = Restarted(syncer)
-        with life.optimizer:
-            yield life
+        incarnation = Restarted(syncer)
+        with incarnation.optimizer:
+            yield incarnation
 
 
 @pytest.mark.parametrize(
@@ -212,7 +212,7 @@ def test_a_restarted_script_that_knows_where_it_was_goes_on(script, restarted, c
         getattr(restarted, line)()
     restarted.train(3)
     assert restarted.optimizer.stats()["steps"] >= 3
-    if script != "scheduler shared":  # The first life had no scheduler to store.
+    if script != "scheduler shared":  # The first incarnation had no scheduler to store.
         assert ("[schedule-restarts]" in caplog.text) == (script in WARNED)
 
 

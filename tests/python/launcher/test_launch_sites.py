@@ -79,7 +79,7 @@ def test_three_sites_end_with_one_model_after_a_cut_and_a_killed_launcher(host, 
     first = launch("first", listen, "--max-tokens", "1e8")
     says(first, "lets another site join")
     lyon = joins("lyon")
-    lives = {"first": training(out, "learner-0"), "lyon": training(out, "lyon.learner-0")}
+    incarnations = {"first": training(out, "learner-0"), "lyon": training(out, "lyon.learner-0")}
 
     keys = tmp_path / "lyon/here/keys"
     as_lyon = ["--syncer", (out / "address").read_text().strip(), "--key-file", keys / "learner.secret"]
@@ -89,12 +89,12 @@ def test_three_sites_end_with_one_model_after_a_cut_and_a_killed_launcher(host, 
 
     cables["lyon"].unplug()
     oslo = joins("oslo", "--proxy", proxy)
-    lives["oslo"] = training(out, "oslo.learner-0")
+    incarnations["oslo"] = training(out, "oslo.learner-0")
     says(lyon, "The syncer does not answer")
     until(lambda: any(event["learner"] == "lyon.learner-0" for event in events(out, "leave")))
     cables["lyon"].plug()
     merged_again(out, "lyon.learner-0")
-    assert [seen_by(out, life)["site"] for life in lives.values()] == list(lives)
+    assert [seen_by(out, incarnation)["site"] for incarnation in incarnations.values()] == list(incarnations)
 
     (slow_to_end,) = syncer_pids(out)
     os.kill(slow_to_end, signal.SIGSTOP)
@@ -105,15 +105,15 @@ def test_three_sites_end_with_one_model_after_a_cut_and_a_killed_launcher(host, 
         says(first, "Waiting for the processes of an earlier launch")
     finally:
         os.kill(slow_to_end, signal.SIGCONT)
-    lives["first"] = training(out, "learner-0", life=2)
+    incarnations["first"] = training(out, "learner-0", incarnation=2)
     merged_again(out, "lyon.learner-0", "oslo.learner-0")
 
     (home / "hurry").touch()
     for launcher in (lyon, oslo, first):
         assert launcher.wait(100) == 0, launcher.tail(80) + logs(out)
         says(launcher, "with 0 learner restarts")
-    for life in lives.values():
-        assert_delivered(out, life)
+    for incarnation in incarnations.values():
+        assert_delivered(out, incarnation)
     saved_model(out)
     assert_one_model(out, tmp_path / "lyon/here", tmp_path / "oslo/here")
     alone = run_diloco("audit", out)
@@ -144,12 +144,12 @@ def test_a_site_stops_returns_follows_a_snapshot_and_is_revoked(program, tmp_pat
     stopped_at = torch.load(tmp_path / "seen/end-0-0")["loop"]
 
     lyon = launch(*join, "--out", here)
-    training(out, "lyon.learner-0", life=2)
+    training(out, "lyon.learner-0", incarnation=2)
     assert torch.load(tmp_path / "seen/start-0-0")["loop"] == stopped_at > 0
     first.send_signal(signal.SIGINT)
     assert first.wait() == 130, first.tail()
     first = launch(*listen, "--shards", 2, "--from-snapshot", good)
-    training(out, "lyon.learner-0", life=3)
+    training(out, "lyon.learner-0", incarnation=3)
     says(lyon, "has gone back to earlier weights")
     recovered = sorted(events(out, "recover"), key=lambda event: event["fragment"])
     assert [event["from_version"] for event in recovered] == read_index(good)["versions"]
@@ -258,11 +258,11 @@ def test_slurm_gives_a_learner_two_nodes_and_each_shard_one(host, process, progr
         "fsdp",
         **there,
     )
-    life = training(out, "lyon.learner-0")
+    incarnation = training(out, "lyon.learner-0")
     steps = cluster.ask("squeue", "-h", "-s", "-o", "%j %N").splitlines()
-    os.kill(life["pid"], signal.SIGKILL)
+    os.kill(incarnation["pid"], signal.SIGKILL)
     assert {"syncer n2", "lyon.learner-0 n[1-2]"} <= set(steps)
-    training(out, "lyon.learner-0", life=2)
+    training(out, "lyon.learner-0", incarnation=2)
     until(lambda: not cluster.ask("squeue", "-h"), lambda: logs(out) + logs(here))
     assert cluster.ask("squeue", "-h", "-t", "all", "-o", "%T").split() == ["COMPLETED"] * 2, logs(out) + logs(here)
     assert len(events(out, "stop")) == 2 and (home / "seen/end-0-1").exists()
@@ -327,19 +327,19 @@ def test_stop_ends_all_sites_with_one_model_and_the_same_commands_continue(progr
     for site in ("lyon", "oslo"):
         succeeds("invite", out, site, cwd=tmp_path)
     lyon = launch(*join)
-    lives = [training(out, name) for name in ("learner-0", "lyon.learner-0")]
+    incarnations = [training(out, name) for name in ("learner-0", "lyon.learner-0")]
     succeeds("ctl", out, "pause")
     assert "would lose the work since the pause" in run_diloco("stop", out).stderr
     succeeds("ctl", out, "resume")
     assert succeeds("stop", out).endswith("have not confirmed that they got it: oslo.\n")
     assert (first.wait(), lyon.wait()) == (0, 0), first.tail() + lyon.tail()
-    for life in lives:
-        assert_delivered(out, life)
+    for incarnation in incarnations:
+        assert_delivered(out, incarnation)
     assert_one_model(out, here)
     assert "no launch is running" in run_diloco("stop", out).stderr
 
     first, lyon = launch(*listen), launch(*join)
-    training(out, "lyon.learner-0", life=2)
+    training(out, "lyon.learner-0", incarnation=2)
     succeeds("stop", here)
     assert lyon.wait() == 0 and first.running
     (tmp_path / "hurry").touch()

@@ -97,7 +97,7 @@ def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, progra
     assert (run.path / "abandoned-1/model.safetensors").read_bytes() == model
     assert (run.taken(), [one.name for one in run.abandoned()]) == ([good], [later.name])
     for name in names:
-        training(run.path, name, life=2)
+        training(run.path, name, incarnation=2)
     said = interrupt(launcher)
     cleared = {name: torch.zeros_like(one) for name, one in first_versions(good).items() if name.startswith("outer0.")}
     assert_equal(first_versions(run.path / "state"), first_versions(good) | cleared)

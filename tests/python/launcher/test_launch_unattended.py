@@ -19,13 +19,13 @@ from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 
 
-def pauses(most: int | None, *lives_s: float, trained: bool = False) -> list[float | None]:
-    """Each life takes long to start, works for its time, and then hangs for long. No round is merged meanwhile."""
+def pauses(most: int | None, *incarnations_s: float, trained: bool = False) -> list[float | None]:
+    """Each incarnation takes long to start, works for its time, and then hangs. No round is merged meanwhile."""
     context, found = Context(LaunchOptions([], "", 1, 1, 1, None, most, 60), in_pod=False), []
     context.observe(Observation(answer=View()), 0)
     process = Supervised("a", context)
-    for life_s in lives_s:
-        for steps, seconds in ((0, 0), (1, 500), (2, life_s), (2, 900)):
+    for incarnation_s in incarnations_s:
+        for steps, seconds in ((0, 0), (1, 500), (2, incarnation_s), (2, 900)):
             context.now += seconds
             process.note(steps)
         failed_at, restarts = context.now, process.failed("died", patient=trained)
@@ -54,9 +54,9 @@ def test_a_learner_that_has_trained_has_its_restarts_again(program, nobody, tmp_
     def said(text: str) -> int:
         return sum(text in line for line in launcher.stdout_lines)
 
-    for life in (1, 2):
-        pid = training(tmp_path / "diloco-run", "learner-0", life)["pid"]
-        until(lambda life=life: said("learner-0 training") >= life, launcher.tail)
+    for incarnation in (1, 2):
+        pid = training(tmp_path / "diloco-run", "learner-0", incarnation)["pid"]
+        until(lambda incarnation=incarnation: said("learner-0 training") >= incarnation, launcher.tail)
         os.kill(pid, signal.SIGKILL)
     until(lambda: said("learner-0 died") == 2, launcher.tail)
     assert said("restart 1;") == 2

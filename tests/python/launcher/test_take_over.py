@@ -325,7 +325,7 @@ def test_a_copy_counts_only_the_tokens_that_are_in_its_weights(syncer, shards):
 
 
 def test_a_learner_that_never_had_the_weights_keeps_the_stored_state(syncer, tmp_path, monkeypatch):
-    def life(server, join_timeout_s):
+    def incarnation(server, join_timeout_s):
         model = torch.nn.Linear(4, 4)
         with diloco.Learner(model, server.endpoint, learner_id="a", join_timeout_s=join_timeout_s) as learner:
             learner.recover(torch.optim.Adam(model.parameters()), patience_s=1)
@@ -334,8 +334,8 @@ def test_a_learner_that_never_had_the_weights_keeps_the_stored_state(syncer, tmp
 
     sound, rebuilt = syncer(), syncer(env={"DILOCO_AWAIT_WEIGHTS": "1"})
     describe_launch(monkeypatch, run_dir=str(tmp_path / "run"))
-    stored = life(sound, 100)
-    assert stored and life(rebuilt, 0) == stored != life(sound, 100)
+    stored = incarnation(sound, 100)
+    assert stored and incarnation(rebuilt, 0) == stored != incarnation(sound, 100)
 
 
 def stored_site(out):

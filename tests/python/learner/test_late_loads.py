@@ -12,7 +12,7 @@ import diloco
 REPLACED = "so the global weights have replaced them"
 
 
-class Life:
+class Incarnation:
     def __init__(self, syncer, bare=False, **options):
         self.model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
         for parameter in self.model.parameters():
@@ -59,9 +59,9 @@ class Life:
 @pytest.mark.parametrize("how", ["load", "load_one_layer", "copy", "copy_with_optimizer", "load_and_recover"])
 def test_a_restarted_learner_continues_from_the_global_weights(how, caplog):
     with alone(4) as syncer:
-        Life(syncer).train(40).finish()
-        getattr(life := Life(syncer), how)()
-        assert life.train(8).finish() == [48]
+        Incarnation(syncer).train(40).finish()
+        getattr(incarnation := Incarnation(syncer), how)()
+        assert incarnation.train(8).finish() == [48]
     assert caplog.text.count(REPLACED) == 1
     assert "[weights-loaded-late]" in caplog.text
 
@@ -71,49 +71,49 @@ def test_a_restarted_learner_continues_from_the_global_weights(how, caplog):
 )
 def test_a_load_during_training_does_not_set_the_run_back(how, bare, end, caplog):
     with alone(4) as syncer:
-        getattr(life := Life(syncer, bare).train(40), how)()
-        assert life.train(8).finish() == [end]
+        getattr(incarnation := Incarnation(syncer, bare).train(40), how)()
+        assert incarnation.train(8).finish() == [end]
     assert REPLACED in caplog.text and "jumped" not in caplog.text
 
 
 def test_a_load_before_the_end_is_not_delivered():
     with alone(4) as syncer:
-        (life := Life(syncer).train(41)).copy_with_optimizer()
-        assert life.finish() == [40]
+        (incarnation := Incarnation(syncer).train(41)).copy_with_optimizer()
+        assert incarnation.finish() == [40]
 
 
 @pytest.mark.parametrize("bare", [False, True])
 def test_a_copy_during_training_is_reported(bare, caplog):
     with alone(4) as syncer:
-        life = Life(syncer, bare).train(70)
+        incarnation = Incarnation(syncer, bare).train(70)
         assert "jumped" not in caplog.text
-        life.copy()
-        life.train(100)
+        incarnation.copy()
+        incarnation.train(100)
         assert "the weights have jumped" in caplog.text
-        life.finish()
+        incarnation.finish()
 
 
 @pytest.mark.parametrize("bare", [False, True])
 def test_a_new_run_takes_loaded_weights_and_a_swap_for_evaluation_loses_nothing(bare, caplog):
     with alone(4) as syncer:
-        (life := Life(syncer, bare)).load()
-        trained = snapshot(life.train(42).model)
-        life.load()
-        life.model.load_state_dict(trained)
-        assert life.train(6).finish() == [50]
+        (incarnation := Incarnation(syncer, bare)).load()
+        trained = snapshot(incarnation.train(42).model)
+        incarnation.load()
+        incarnation.model.load_state_dict(trained)
+        assert incarnation.train(6).finish() == [50]
     assert REPLACED not in caplog.text and "jumped" not in caplog.text
 
 
 @pytest.mark.parametrize("how", ["load", "load_one_layer", "copy", "copy_with_optimizer", "load_and_recover"])
 def test_a_launched_script_that_loads_after_joining_a_new_run_is_refused(how, monkeypatch):
     describe_launch(monkeypatch, is_launched=True)
-    with alone(4) as syncer, (life := Life(syncer)).learner as optimizer:
+    with alone(4) as syncer, (incarnation := Incarnation(syncer)).learner as optimizer:
         assert optimizer.learner.stats()["steps"] == 0
         with pytest.raises(ValueError, match=r"(?s)would count as an update.*optimizer\.steps.*\[refused-loop\]"):
-            getattr(life, how)(), life.train(1)
+            getattr(incarnation, how)(), incarnation.train(1)
         with pytest.raises(ValueError, match="would count as an update"):
-            life.train(1)
-        assert life.finish() and syncer.status()["rounds_merged"] == 0
+            incarnation.train(1)
+        assert incarnation.finish() and syncer.status()["rounds_merged"] == 0
 
 
 def test_a_launched_bare_learner_is_refused_for_such_a_load(monkeypatch):
@@ -128,20 +128,22 @@ def test_a_launched_bare_learner_is_refused_for_such_a_load(monkeypatch):
 def test_a_launched_script_may_load_the_runs_weights_or_warm_its_kernels_up(how, end, monkeypatch, caplog):
     describe_launch(monkeypatch, is_launched=True)
     with alone(4) as syncer:
-        (life := Life(syncer)).learner.recover()
-        life.learner.inner.step() if how == "a warm-up" else life.model.load_state_dict(snapshot(life.model))
-        assert life.train(8).finish() == [end]
+        (incarnation := Incarnation(syncer)).learner.recover()
+        incarnation.learner.inner.step() if how == "a warm-up" else incarnation.model.load_state_dict(
+            snapshot(incarnation.model)
+        )
+        assert incarnation.train(8).finish() == [end]
     assert "[weights-loaded-late]" not in caplog.text
 
 
 def test_weights_that_are_loaded_before_the_global_ones_arrive_are_not_added_to_them(tmp_path, caplog):
     settings = {"preset": "finetune", "wire_dtype": "f32", "state_dir": tmp_path}
     with diloco.Syncer(**settings) as syncer:
-        Life(syncer).train(40).finish()
+        Incarnation(syncer).train(40).finish()
     with diloco.Syncer(**settings) as syncer:  # it waits for newer weights before it sends the stored ones
-        (life := Life(syncer, join_timeout_s=0)).load()
-        life.model.zero_grad()
-        life.train(1)
+        (incarnation := Incarnation(syncer, join_timeout_s=0)).load()
+        incarnation.model.zero_grad()
+        incarnation.train(1)
         until(syncer.weights)
-        until(lambda: life.train(1) and REPLACED in caplog.text)
-        assert life.finish() == [40]
+        until(lambda: incarnation.train(1) and REPLACED in caplog.text)
+        assert incarnation.finish() == [40]

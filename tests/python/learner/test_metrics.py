@@ -106,7 +106,7 @@ def test_a_line_for_the_console(nobody: str) -> None:
 
 
 def measured_twice(nobody: str) -> tuple[dict[str, float], dict[str, float]]:
-    """The terms of one short life, and what this side's clock says of it."""
+    """The terms of one short incarnation, and what this side's clock says of it."""
     model = small_model()
     began = time.perf_counter()
     optimizer = diloco.DiLoCoOptimizer(sgd(list(model.parameters())), model, nobody, tokens=lambda: 16)

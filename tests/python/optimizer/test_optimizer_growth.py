@@ -86,7 +86,7 @@ def test_what_both_add_is_synchronised(tmp_path: Path, audit: Callable[..., dict
         ones[1].add()
         train(ones, lambda: all(one.merged(2, 3) for one in ones))
         assert set(syncer.weights()) >= HEAD
-        # Saved and resumed: the next life has the head from the start, and goes on where this one was.
+        # Saved and resumed: the next incarnation has the head from the start, and goes on where this one was.
         steps, version = ones[1].made, ones[1].opt.stats()["versions"][-1]
         saved = copy.deepcopy({"model": ones[1].model.state_dict(), "optimizer": ones[1].opt.state_dict()})
         ones[1].opt.close()
@@ -103,7 +103,7 @@ def test_what_both_add_is_synchronised(tmp_path: Path, audit: Callable[..., dict
     report = audit(log, ledgers=ledgers)
     # What went before the addition is not lost, it was never there.
     assert "absent" not in report["ledger"]["discarded"]
-    tokens = sum(life["tokens"] for one in report["learners"].values() for life in one["incarnations"])
+    tokens = sum(incarnation["tokens"] for one in report["learners"].values() for incarnation in one["incarnations"])
     assert 0 < 3 * tokens - report["ledger"]["processed"] < tokens
 
 
@@ -116,7 +116,7 @@ def test_what_one_adds_stays_its_own(caplog: pytest.LogCaptureFixture) -> None:
         assert not HEAD & set(syncer.weights())
         assert not torch.equal(ones[0].model.head.weight, torch.eye(2))
         train(ones, lambda: "2 parameters added while training ('head.weight' and others)" in caplog.text)
-        # Its next life adds it again, and has it as it was.
+        # Its next incarnation adds it again, and has it as it was.
         model, saved = copy.deepcopy(ones[0].model.state_dict()), copy.deepcopy(ones[0].opt.state_dict())
         ones[0].opt.close()
         ones[0] = One(syncer.endpoint, "a")

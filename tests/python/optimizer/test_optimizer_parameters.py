@@ -256,7 +256,7 @@ def test_changed_parameter_is_refused_by_name() -> None:
                 opt.step()
 
 
-def test_shard_seed_differs_by_learner_and_not_by_life() -> None:
+def test_shard_seed_differs_by_learner_and_not_by_incarnation() -> None:
     seeds = {diloco.shard_seed(name, seed) for name in ("a", "b", "c") for seed in (0, 1)}
     assert len(seeds) == 6
     assert diloco.shard_seed("a", 1) == diloco.shard_seed("a", 1)

@@ -85,7 +85,7 @@ def test_gpt2_trains_at_two_sites_through_a_kill_a_stop_and_a_continuation(progr
     assert run_diloco("invite", out, "lyon", cwd=tmp_path).returncode == 0
     lyon = launch(join)
     os.kill(training(out, "lyon.learner-0")["pid"], signal.SIGKILL)
-    training(out, "lyon.learner-0", life=2)
+    training(out, "lyon.learner-0", incarnation=2)
     assert run_diloco("stop", out).returncode == 0
     at_the_stop, stopped = one_model(first, lyon), held_out_loss(out / "model")
     assert at_the_stop != one_model(launch(listen), launch(join))

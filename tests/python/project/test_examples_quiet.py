@@ -36,7 +36,7 @@ def test_an_example_is_quiet(program, tmp_path, name, sites):
         launchers.append(launch("--join", "lyon.invite", "--out", "lyon"))
     training(out, "learner-0")
     os.kill(training(out, victim)["pid"], signal.SIGKILL)
-    training(out, victim, life=2)
+    training(out, victim, incarnation=2)
     assert run_diloco("stop", out).returncode == 0
     said = logs(out) + logs(tmp_path / "lyon")
     assert [one.wait(200) for one in launchers] == [0] * sites, said

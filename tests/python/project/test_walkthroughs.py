@@ -34,13 +34,13 @@ def home(tmp_path, monkeypatch):
     return tmp_path
 
 
-def lives(out, learner):
+def incarnations(out, learner):
     return list({join["pid"]: join for join in events(out, "join") if join["learner"] == learner}.values())
 
 
-def merged(walk, out, learner, life=1):
+def merged(walk, out, learner, incarnation=1):
     """Waits until that process of the learner has been merged, and returns its pid."""
-    join = walk.until(lambda: lives(out, learner)[life - 1 :])[0]
+    join = walk.until(lambda: incarnations(out, learner)[incarnation - 1 :])[0]
     walk.until(lambda: len(merged_to(out, join["incarnation"])) > 3)
     return join["pid"]
 
@@ -76,8 +76,10 @@ def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(tmp_path, siz
         victim = merged(walk, out, "lyon.learner-0")
         assert re.search(rf"lyon.learner-0.*\b{victim}\b", walk.run(walk.take("diloco status")))
         walk.run(f"sh -c '{walk.take('kill').replace('PID', str(victim))}'")
-        merged(walk, out, "lyon.learner-0", life=2)
-        walk.until(lambda: max(merged_to(out, lives(out, "learner-0")[0]["incarnation"]).values()) > 3000)  # 50 steps
+        merged(walk, out, "lyon.learner-0", incarnation=2)
+        walk.until(
+            lambda: max(merged_to(out, incarnations(out, "learner-0")[0]["incarnation"]).values()) > 3000
+        )  # 50 steps
         walk.run(walk.take("diloco stop"))
         walk.ends(first), walk.ends(second)
         assert re.search(r"What follows 51234\? After \d+ comes \d+", walk.run(walk.take("python ask.py")))
@@ -136,7 +138,7 @@ def test_two_hosts_train_together_and_the_revoked_one_takes_over_when_the_first_
         assert_trained("run1/model", "lyon/model")
 
         first, second = walk.start(listen), walk.start(join, place=lyon)
-        merged(walk, home / "run1", "lyon.learner-0", life=2)
+        merged(walk, home / "run1", "lyon.learner-0", incarnation=2)
         walk.run(walk.take("diloco invite run1 lyon --revoke"))
         assert "[key-not-admitted]" in walk.ends(second, 1)
         first.send_signal(signal.SIGINT)
@@ -198,13 +200,13 @@ def test_a_slurm_job_leaves_the_folder_at_its_time_limit_and_the_next_continues(
         assert "learner-1" in walk.run(walk.take("diloco status"))
         assert "[short-job]" not in walk.run(submit) and "[short-job]" in walk.run(submit.replace("8:00:00", "3"))
         cluster.ask("scontrol", "update", f"jobid={job}", "timelimit=3")
-        merged(walk, out, "learner-0", life=2)
+        merged(walk, out, "learner-0", incarnation=2)
         assert "ExitCode=143:0" in cluster.ask("scontrol", "show", "job", job)
         assert_trained("run1/model")
         walk.run(walk.take("scancel"))
         walk.run(walk.take("diloco stop"))
         walk.until(lambda: not cluster.ask("squeue", "-h"))
-    assert len(lives(out, "learner-0")) == 2
+    assert len(incarnations(out, "learner-0")) == 2
 
 
 @pytest.mark.netns

@@ -80,7 +80,7 @@ SCHEDULERS = {
 
 @pytest.mark.parametrize("kind", SCHEDULERS)
 def test_a_new_rate_decay_and_length_give_the_rest_of_the_new_schedule(start, kind, caplog):
-    def life(length, **options):
+    def incarnation(length, **options):
         scheduler = SCHEDULERS[kind](optimizer := start(**options), length)
         optimizer.recover(shared={"scheduler": scheduler})
         found = train(optimizer, 10, scheduler.step)
@@ -88,9 +88,11 @@ def test_a_new_rate_decay_and_length_give_the_rest_of_the_new_schedule(start, ki
         return found
 
     new = {"lr": 3e-4, "weight_decay": 0.1}
-    life(10, lr=1e-3)
+    incarnation(10, lr=1e-3)
     plain = torch.optim.AdamW(nn.Linear(4, 4).parameters(), **new)
-    assert life(30, **new) + life(30, **new) == pytest.approx(train(plain, 30, SCHEDULERS[kind](plain, 30).step)[30:])
+    assert incarnation(30, **new) + incarnation(30, **new) == pytest.approx(
+        train(plain, 30, SCHEDULERS[kind](plain, 30).step)[30:]
+    )
     (said,) = caplog.messages
     assert "learning rate from" in said and "weight decay from 0.01 to 0.1" in said
 

@@ -40,7 +40,7 @@ def contents(store):
 
 
 @pytest.mark.parametrize("fault", [KeyboardInterrupt(), OSError(errno.ENOSPC, "full")], ids=["crash", "full disk"])
-def test_a_fault_at_any_call_leaves_one_whole_copy_and_the_next_life_cleans_up(fault, tmp_path, monkeypatch):
+def test_a_fault_at_any_call_leaves_one_whole_copy_and_the_next_incarnation_cleans_up(fault, tmp_path, monkeypatch):
     def failing(function):
         def call(*arguments, **options):
             if next(calls) == at:

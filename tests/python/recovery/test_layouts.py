@@ -39,7 +39,7 @@ OPTIMIZERS = {
 CHANNELS_LAST = [0, 2, 3, 1]
 
 
-class Life:
+class Incarnation:
     def __init__(self, run, name, order, dtype, kind):
         shape = range(2, 2 + len(order))
         self.weight = torch.nn.Parameter(torch.empty_permuted(tuple(shape), order, dtype=dtype).normal_())
@@ -62,10 +62,10 @@ class Life:
 def test_state_returns_as_it_was(syncer, tmp_path_factory, monkeypatch, source, order, dtype, kind):
     describe_launch(monkeypatch, run_dir=str(tmp_path_factory.mktemp("run")))
     run, role = syncer(sync_every=4, num_fragments=1), "shared" if source == "donor" else "own"
-    with ExitStack() as lives:
-        lives.callback(run.stop)
-        first = Life(run, "a", order, dtype, kind)
-        lives.enter_context(first.optimizer).recover(**{role: {"average": first}})
+    with ExitStack() as incarnations:
+        incarnations.callback(run.stop)
+        first = Incarnation(run, "a", order, dtype, kind)
+        incarnations.enter_context(first.optimizer).recover(**{role: {"average": first}})
         first.average["weights"][0] += 5
         while not first.optimizer.stats()["contributions_merged"]:
             first.weight.grad = torch.randn_like(first.weight)
@@ -74,8 +74,8 @@ def test_state_returns_as_it_was(syncer, tmp_path_factory, monkeypatch, source, 
         torch.save(first.optimizer.state_dict(), checkpoint := io.BytesIO())
         if source != "donor":
             first.optimizer.close(finish=True)
-        second = Life(run, "b" if source == "donor" else "a", order, dtype, kind)
-        lives.enter_context(second.optimizer)
+        second = Incarnation(run, "b" if source == "donor" else "a", order, dtype, kind)
+        incarnations.enter_context(second.optimizer)
         if source == "checkpoint":
             second.optimizer.load_state_dict(torch.load(io.BytesIO(checkpoint.getvalue())))
         else:

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 import torch
+from incarnations import ALONE, H, Incarnation, same, syncer
 from launch import SUPPORT, run_python
-from lives import ALONE, H, Life, same, syncer
 from toys import LOCKSTEP, QUICK, small_model
 
 import diloco
@@ -21,17 +21,17 @@ from diloco._learner.recovery import load as _resume
 
 def interrupted(
     settings: dict[str, Any], cut: int, steps: int, merged: int = 0
-) -> tuple[Life, dict[str, Any], dict[str, torch.Tensor]]:
+) -> tuple[Incarnation, dict[str, Any], dict[str, torch.Tensor]]:
     """A run of `steps` steps that ends and is taken up again after `cut` of them, and after `merged` rounds."""
     with syncer(**settings) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, cut)
         deadline = time.monotonic() + 20
         while running.status()["rounds_merged"] < merged:
             assert time.monotonic() < deadline
         saved = first.save()
         first.opt.close()
-        second = Life(running.endpoint, saved)
+        second = Incarnation(running.endpoint, saved)
         second.train(cut + 1, steps)
         second.rates = first.rates + second.rates
         second.opt.close()
@@ -56,42 +56,42 @@ VARIANTS: dict[str, dict[str, Any]] = {
 def test_resumed_at_every_step_is_the_uninterrupted_run(variant: str) -> None:
     settings, steps = ALONE | VARIANTS[variant], 3 * H
     with syncer(**settings) as running:
-        whole = Life(running.endpoint)
+        whole = Incarnation(running.endpoint)
         whole.train(1, steps)
         whole.opt.close()
         wanted, rounds = running.weights(), running.status()["rounds_merged"]
     for cut in range(1, 2 * H + 1):
         in_flight = settings["overlap_steps"] == 1 and cut % H == H - 1  # sent at this step, adopted at the next
-        life, done, found = interrupted(settings, cut, steps, merged=(cut + 1) // H if in_flight else 0)
-        assert life.opt.stats()["total_steps"] == steps, cut
-        assert life.opt.stats()["total_tokens"] == 16 * steps, cut
-        assert life.rates == whole.rates, cut
+        incarnation, done, found = interrupted(settings, cut, steps, merged=(cut + 1) // H if in_flight else 0)
+        assert incarnation.opt.stats()["total_steps"] == steps, cut
+        assert incarnation.opt.stats()["total_tokens"] == 16 * steps, cut
+        assert incarnation.rates == whole.rates, cut
         assert done["rounds_merged"] == rounds, cut
         # What was merged while it was away is adopted at once, one step before its time: the same up to rounding.
-        same(life.weights(), whole.weights(), atol=2e-6 if in_flight else 0.0)
+        same(incarnation.weights(), whole.weights(), atol=2e-6 if in_flight else 0.0)
         same(found, wanted, atol=2e-6 if in_flight else 0.0)
 
 
 def test_one_of_two_in_lockstep_resumes_in_mid_window() -> None:
     """The other one stays; both end where they would have without it."""
 
-    def go(lives: list[Life], first: int, last: int) -> None:
+    def go(incarnations: list[Incarnation], first: int, last: int) -> None:
         with ThreadPoolExecutor(2) as pool:
-            list(pool.map(lambda k: lives[k].train(1000 * k + first, 1000 * k + last), range(2)))
+            list(pool.map(lambda k: incarnations[k].train(1000 * k + first, 1000 * k + last), range(2)))
 
     def run(cuts: list[int]) -> list[dict[str, torch.Tensor]]:
         with syncer(**LOCKSTEP | {"weights": "tokens_per_step"}) as running:
-            lives, step = [Life(running.endpoint), Life(running.endpoint, learner_id="b")], 1
+            incarnations, step = [Incarnation(running.endpoint), Incarnation(running.endpoint, learner_id="b")], 1
             for cut in cuts:
-                go(lives, step, cut)
-                saved, step = lives[0].save(), cut + 1
-                lives[0].opt.close()
-                lives[0] = Life(running.endpoint, saved)
-            go(lives, step, 12)
-            found = [life.weights() for life in lives] + [running.weights()]
+                go(incarnations, step, cut)
+                saved, step = incarnations[0].save(), cut + 1
+                incarnations[0].opt.close()
+                incarnations[0] = Incarnation(running.endpoint, saved)
+            go(incarnations, step, 12)
+            found = [incarnation.weights() for incarnation in incarnations] + [running.weights()]
             assert running.status()["rounds_merged"] == 3
-            for life in lives:
-                life.opt.close()
+            for incarnation in incarnations:
+                incarnation.opt.close()
             return found
 
     for wanted, found in zip(run([]), run([2, 5, 8]), strict=True):
@@ -103,12 +103,12 @@ def test_one_of_two_in_lockstep_resumes_in_mid_window() -> None:
 FREE = QUICK | {"num_fragments": 1, "overlap_steps": 0}
 
 
-def until_merged(life: Life, contributions: int, first: int) -> None:
-    """Trains from step `first` until this life has heard that so many of its contributions are merged."""
+def until_merged(incarnation: Incarnation, contributions: int, first: int) -> None:
+    """Trains from step `first` until this incarnation has heard that so many of its contributions are merged."""
     deadline, step = time.monotonic() + 30, first
-    while life.opt.stats()["contributions_merged"] < contributions:
-        assert time.monotonic() < deadline, life.opt.stats()
-        life.train(step, step)
+    while incarnation.opt.stats()["contributions_merged"] < contributions:
+        assert time.monotonic() < deadline, incarnation.opt.stats()
+        incarnation.train(step, step)
         step += 1
 
 
@@ -122,15 +122,15 @@ def test_unmerged_work_is_put_on_top_of_what_others_made_meanwhile(
     monkeypatch.setenv("DILOCO_LEDGER_DIR", str(tmp_path))
     log = tmp_path / "events"
     with syncer(**FREE, event_log=log) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 2)
         anchor = first.opt.learner.anchor_state_dict()
         first.opt.close()
         saved = first.save()
-        other = Life(running.endpoint, learner_id="b")
+        other = Incarnation(running.endpoint, learner_id="b")
         until_merged(other, 2, 100)
         other.opt.close()
-        second = Life(running.endpoint, saved)
+        second = Incarnation(running.endpoint, saved)
         theta = second.opt.learner.anchor_state_dict()
         for name, local in second.weights().items():
             assert not torch.equal(theta[name], anchor[name])
@@ -145,14 +145,14 @@ def test_unmerged_work_is_put_on_top_of_what_others_made_meanwhile(
 
 
 def test_work_that_was_merged_after_the_save_is_not_put_back(caplog: pytest.LogCaptureFixture) -> None:
-    """A crash: the life that saved trained on, and its work went into the global weights."""
+    """A crash: the incarnation that saved trained on, and its work went into the global weights."""
     with syncer(**FREE) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 2)
         saved = first.save()
         until_merged(first, 2, 3)
         first.opt.close()
-        second = Life(running.endpoint, saved)
+        second = Incarnation(running.endpoint, saved)
         same(second.weights(), second.opt.learner.anchor_state_dict())
         same(second.weights(), running.weights())
         assert second.opt.stats()["total_steps"] == 2
@@ -164,7 +164,7 @@ def test_work_that_was_merged_after_the_save_is_not_put_back(caplog: pytest.LogC
 def test_a_fragment_under_way_is_applied_once(caplog: pytest.LogCaptureFixture) -> None:
     """H = 8, two steps of overlap: sent at step 6, saved at step 7, to be adopted at step 8; merged in between."""
     with syncer(**ALONE | {"sync_every": 8, "overlap_steps": 2, "adopt": "rebase"}) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         start = first.opt.learner.anchor_state_dict()
         first.train(1, 6)
         sent = first.weights()
@@ -175,7 +175,7 @@ def test_a_fragment_under_way_is_applied_once(caplog: pytest.LogCaptureFixture) 
         assert first.opt.stats()["sent_image_bytes"] > 0
         saved = first.save()
         first.opt.close()
-        second = Life(running.endpoint, saved)
+        second = Incarnation(running.endpoint, saved)
         for name, tensor in second.weights().items():  # once: the step made while it was under way is dropped
             assert torch.equal(tensor, running.weights()[name])
             torch.testing.assert_close(tensor, start[name] - (start[name] - sent[name]), rtol=0, atol=1e-6)
@@ -189,10 +189,10 @@ def test_a_fragment_under_way_is_applied_once(caplog: pytest.LogCaptureFixture) 
 def test_work_that_the_syncer_may_still_merge_is_not_put_back(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A quorum of 2: the contribution of the last life lies there and waits for another learner's."""
+    """A quorum of 2: the contribution of the last incarnation lies there and waits for another learner's."""
     monkeypatch.setattr(_resume, "_SETTLE_S", 0.3)
     with syncer(**FREE | {"min_quorum": 2, "weights": "equal", "merge": "mean"}) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         start = first.weights()
         other_model = small_model()
         other = diloco.Learner(other_model, running.endpoint, learner_id="b")
@@ -205,7 +205,7 @@ def test_work_that_the_syncer_may_still_merge_is_not_put_back(
         saved = first.save()
         held = running.status()["ledger"]["in_flight"] // 16  # steps of it
         first.opt.close()
-        second = Life(running.endpoint, saved)
+        second = Incarnation(running.endpoint, saved)
         same(second.weights(), start)
         assert "are dropped for 4 of 4 tensors" in caplog.text
         while running.status()["rounds_merged"] == 0:  # now the other one has work, and the round closes
@@ -215,7 +215,7 @@ def test_work_that_the_syncer_may_still_merge_is_not_put_back(
             other.step(tokens=16)
         assert held >= 1
         moved = running.weights()["0.weight"] - start["0.weight"]
-        assert moved.abs().max() > 0  # half of what the last life had sent, once
+        assert moved.abs().max() > 0  # half of what the last incarnation had sent, once
         second.opt.close()
         other.close()
 
@@ -226,20 +226,20 @@ def test_work_that_the_syncer_may_still_merge_is_not_put_back(
 def test_resumes_in_a_new_process(tmp_path: Path) -> None:
     """Saved by this process, taken up by another one: the first round after it equals the uninterrupted run's."""
     with syncer(**ALONE) as running:
-        whole = Life(running.endpoint)
+        whole = Incarnation(running.endpoint)
         whole.train(1, 8)
         wanted = running.weights()
         whole.opt.close()
     with syncer(**ALONE) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 6)
         torch.save(first.save(), tmp_path / "saved")
         first.opt.close()
         code = (
             f"import sys; sys.path.insert(0, {str(SUPPORT)!r})\n"
-            "import torch; from lives import Life\n"
-            f"life = Life({running.endpoint!r}, torch.load({str(tmp_path / 'saved')!r})); life.train(7, 8)\n"
-            "life.opt.close()"
+            "import torch; from incarnations import Incarnation\n"
+            f"one = Incarnation({running.endpoint!r}, torch.load({str(tmp_path / 'saved')!r})); one.train(7, 8)\n"
+            "one.opt.close()"
         )
         done = run_python("-c", code)
         assert done.returncode == 0, done.stderr

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from lives import ALONE, Life, same, syncer
+from incarnations import ALONE, Incarnation, same, syncer
 from torch.distributed.checkpoint.state_dict import (
     get_model_state_dict,
     get_optimizer_state_dict,
@@ -24,12 +24,12 @@ import diloco
 
 def test_without_the_wrappers_state_a_fresh_window_starts_and_it_is_said(caplog: pytest.LogCaptureFixture) -> None:
     with syncer(**ALONE) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 6)
         saved = first.save()
         first.opt.close()
         del saved["opt"]["diloco"]
-        second = Life(running.endpoint, saved)
+        second = Incarnation(running.endpoint, saved)
         same(second.weights(), running.weights())
         caplog.clear()
         second.train(7, 10)
@@ -38,7 +38,7 @@ def test_without_the_wrappers_state_a_fresh_window_starts_and_it_is_said(caplog:
         assert second.opt.stats()["total_steps"] == 4
         second.opt.close()
         caplog.set_level(logging.INFO, "diloco")
-        third = Life(running.endpoint, {"model": saved["model"]})
+        third = Incarnation(running.endpoint, {"model": saved["model"]})
         same(third.weights(), running.weights())
         assert "joined a run in progress and loaded its global weights" in caplog.text
         third.opt.close()
@@ -47,11 +47,11 @@ def test_without_the_wrappers_state_a_fresh_window_starts_and_it_is_said(caplog:
 def test_the_model_may_be_loaded_after_wrapping_if_the_state_follows(caplog: pytest.LogCaptureFixture) -> None:
     """As frameworks do it: optimizers are made first, then everything is loaded."""
     with syncer(**ALONE) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 6)
         wanted, saved = first.weights(), first.save()
         first.opt.close()
-        second = Life(running.endpoint, seed=9)
+        second = Incarnation(running.endpoint, seed=9)
         second.model.load_state_dict(saved["model"])
         assert "unless the learner's saved state is loaded next" in caplog.text
         second.opt.load_state_dict(saved["opt"])
@@ -63,13 +63,13 @@ def test_the_model_may_be_loaded_after_wrapping_if_the_state_follows(caplog: pyt
 
 def test_a_state_ahead_of_the_syncer_rolls_back_to_it(caplog: pytest.LogCaptureFixture) -> None:
     with syncer(**ALONE) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 9)
         saved = first.save()
         first.opt.close()
     with syncer(**ALONE) as anew:
-        other = Life(anew.endpoint, seed=5, learner_id="b")
-        second = Life(anew.endpoint, saved)
+        other = Incarnation(anew.endpoint, seed=5, learner_id="b")
+        second = Incarnation(anew.endpoint, saved)
         same(second.weights(), anew.weights())
         same(second.weights(), other.weights())
         assert "saved at epoch 1, version 2 and the syncer is at epoch 1, version 0" in caplog.text
@@ -77,7 +77,7 @@ def test_a_state_ahead_of_the_syncer_rolls_back_to_it(caplog: pytest.LogCaptureF
         assert second.opt.stats()["total_steps"] == 9
         second.opt.close()
         # Loaded into a model that had joined, the weights would be work on weights they do not belong to.
-        third = Life(anew.endpoint, learner_id="c")
+        third = Incarnation(anew.endpoint, learner_id="c")
         third.model.load_state_dict(saved["model"])
         with pytest.raises(ValueError, match=r"saved at .*load the model first, then wrap"):
             third.opt.load_state_dict(saved["opt"])
@@ -85,20 +85,20 @@ def test_a_state_ahead_of_the_syncer_rolls_back_to_it(caplog: pytest.LogCaptureF
         other.opt.close()
 
 
-def test_back_to_an_earlier_state_in_the_same_life() -> None:
+def test_back_to_an_earlier_state_in_the_same_incarnation() -> None:
     with syncer(**ALONE) as running:
-        life = Life(running.endpoint)
-        life.train(1, 5)
-        wanted, saved = life.weights(), life.save()
-        life.train(6, 6)
-        life.opt.load_state_dict(saved["opt"])
-        same(life.weights(), wanted)
-        assert (life.opt.stats()["steps"], life.opt.stats()["total_steps"]) == (6, 5)
-        life.train(6, 8)
-        again = life.save()
+        incarnation = Incarnation(running.endpoint)
+        incarnation.train(1, 5)
+        wanted, saved = incarnation.weights(), incarnation.save()
+        incarnation.train(6, 6)
+        incarnation.opt.load_state_dict(saved["opt"])
+        same(incarnation.weights(), wanted)
+        assert (incarnation.opt.stats()["steps"], incarnation.opt.stats()["total_steps"]) == (6, 5)
+        incarnation.train(6, 8)
+        again = incarnation.save()
         rounds = running.status()["rounds_merged"]
-        life.opt.close()
-        second = Life(running.endpoint, again)
+        incarnation.opt.close()
+        second = Incarnation(running.endpoint, again)
         same(second.weights(), {name: tensor for name, tensor in again["model"].items()})
         second.train(9, 12)
         assert running.status()["rounds_merged"] == rounds + 1
@@ -107,12 +107,12 @@ def test_back_to_an_earlier_state_in_the_same_life() -> None:
 
 def test_a_whole_run_starts_again_from_its_learners_models() -> None:
     with syncer(**ALONE) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 6)
         wanted, saved = first.weights(), first.save()
         first.opt.close()
     with syncer(**ALONE) as anew:
-        second = Life(anew.endpoint, saved)
+        second = Incarnation(anew.endpoint, saved)
         same(second.weights(), wanted)
         same(anew.weights(), wanted)
         assert second.opt.stats()["total_steps"] == 6
@@ -121,12 +121,12 @@ def test_a_whole_run_starts_again_from_its_learners_models() -> None:
 
 def test_loaded_without_a_syncer_it_goes_on_from_the_model(caplog: pytest.LogCaptureFixture) -> None:
     with syncer(**ALONE) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 6)
         wanted, saved = first.weights(), first.save()
         first.opt.close()
     with dead_address() as nobody:
-        second = Life(nobody, saved)
+        second = Incarnation(nobody, saved)
         same(second.weights(), wanted)
         assert "loaded without a syncer (connecting)" in caplog.text
         assert second.opt.stats()["total_tokens"] == 96
@@ -210,12 +210,12 @@ def test_distributed_checkpoint_has_the_outer_state_beside_the_optimizers(tmp_pa
 
 def test_the_outer_state_loaded_apart_is_not_missed(caplog: pytest.LogCaptureFixture) -> None:
     with syncer(**ALONE) as running:
-        first = Life(running.endpoint)
+        first = Incarnation(running.endpoint)
         first.train(1, 6)
         saved, outer = first.save(), first.opt.outer_state().state_dict()
         first.opt.close()
         del saved["opt"]["diloco"]
-        second = Life(running.endpoint, saved)
+        second = Incarnation(running.endpoint, saved)
         second.opt.outer_state().load_state_dict(outer)
         second.train(7, 8)
         assert "has no 'diloco' entry" not in caplog.text

@@ -156,19 +156,19 @@ def test_the_same_command_lines_later_do_not_go_back_to_it(of_four, run, trainer
     late.opt.close()
     a.opt.close()
 
-    def later_life(live):
+    def later_incarnation(live):
         again = trainer(live, "a")
         assert again.recover(snapshot=folder) == first
         assert again.data.at == first.step
         assert_equal(snapshot(again.model), again.opt.learner.anchor_state_dict())  # its work is not put back again
         again.opt.close()
 
-    later_life(old)
+    later_incarnation(old)
     assert "did not start from snapshot" not in caplog.text
     old.kill()
     new = run.restart(old)
     assert "[snapshot-unused]" in new.wait_line("is not used: the run in")
-    later_life(new)
+    later_incarnation(new)
     assert f"the syncer did not start from snapshot '{folder}'" in caplog.text
     assert "[state-not-restored]" in caplog.text
     assert caplog.text.count(f"state is that of 'a' at step {first.step} in snapshot") == 2

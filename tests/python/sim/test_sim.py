@@ -112,7 +112,7 @@ def test_a_dead_learners_module_keeps_its_values() -> None:
     assert run.cluster.check() == []
 
 
-def test_the_ledger_adds_up_over_lives() -> None:
+def test_the_ledger_adds_up_over_incarnations() -> None:
     run = Training(adopt="overwrite")
     run.cluster.run_until(100.0)
     run.cluster.kill_learner(1)

@@ -77,11 +77,11 @@ class CountedRun:
         self.answers = True  # whether requests about data reach the syncer
         self.spoils: Callable[[int, list[int]], bool] = lambda index, samples: False
         self.visits, self.warnings = Counter[int](), list[str]()
-        self._lives: dict[int, _Incarnation] = {}
+        self._current: dict[int, _Incarnation] = {}
         self.cluster = VirtualCluster(
             [LearnerSpec(str(index), step_s=1 + index / 4) for index in range(learners)],
             model=lambda _: CountingModel(samples),
-            begin=lambda index, _: self._lives.update({index: _Incarnation(self, index)}),
+            begin=lambda index, _: self._current.update({index: _Incarnation(self, index)}),
             step=self._step,
             preset=options.pop("preset", "none"),
             **{"sync_every": SYNC, "num_fragments": 4, "merge": "mean", "wire_dtype": "f32"} | options,
@@ -93,23 +93,23 @@ class CountedRun:
     def finish(self) -> Tensor:
         """Runs until all learners have left their loops, and returns the counts in the final weights."""
         self.wait(SYNC)
-        while not all(life.is_done for index, life in self._lives.items() if self.cluster.alive(index)):
+        while not all(learner.is_done for index, learner in self._current.items() if self.cluster.alive(index)):
             assert self.cluster.now < 5000, "the run does not end"
             self.wait(SYNC)
         self.wait(4 * SYNC)
         return counts_in(self.cluster.global_parameters())
 
     def _step(self, index: int, model: CountingModel) -> int:
-        life = self._lives[index]
-        if life.batches is None:
-            if life.native.stats()["adoptions"] < len(model):
+        learner = self._current[index]
+        if learner.batches is None:
+            if learner.native.stats()["adoptions"] < len(model):
                 return 0
             loader = self._loader(index)
-            loader._attach(life, 0, {})
-            life.batches = chain.from_iterable(repeat(loader) if self.budget else [loader] * (1 - loader.epoch))
-        if life.is_done or 0 < self.budget <= life.budget()[0] or (batch := next(life.batches, None)) is None:
-            life.is_done = True
-            life.readers.close()
+            loader._attach(learner, 0, {})
+            learner.batches = chain.from_iterable(repeat(loader) if self.budget else [loader] * (1 - loader.epoch))
+        if learner.is_done or 0 < self.budget <= learner.budget()[0] or (batch := next(learner.batches, None)) is None:
+            learner.is_done = True
+            learner.readers.close()
             return 0
         samples = batch.tolist()
         model.train_on(samples, [self.visits[sample] for sample in samples])
@@ -117,5 +117,5 @@ class CountedRun:
         if self.spoils(index, samples):
             for counts in model.values():
                 counts.data.fill_(float("nan"))
-        life.readers.after_step()
+        learner.readers.after_step()
         return len(samples)

@@ -284,20 +284,20 @@ def spread_buffers(device, syncer, kind):
 
 
 def restored(device, syncer, folder, offload):
-    """Where the tensors lie that an FSDP2 island saves, and those that its next life recovers."""
+    """Where the tensors lie that an FSDP2 island saves, and those that its next incarnation recovers."""
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy, fully_shard
 
     update_launch(run_dir=folder)
-    for life in range(2):
+    for incarnation in range(2):
         model = Counter([(40, 50), (7,)]).to(device)
         policy = CPUOffloadPolicy(pin_memory=False) if offload else OffloadPolicy()
         fully_shard(model, mesh=DeviceMesh.from_group(distributed.group.WORLD, device), offload_policy=policy)
         inner = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.5)
         optimizer = diloco.DiLoCoOptimizer(inner, model, syncer, learner_id="a", tokens=lambda: 1)
-        own = {"shard": torch.full_like(model.weights[0], 3.0 + life), "plain": torch.ones(2).to(device)}
+        own = {"shard": torch.full_like(model.weights[0], 3.0 + incarnation), "plain": torch.ones(2).to(device)}
         optimizer.recover(own={"own": SimpleNamespace(state_dict=own.copy, load_state_dict=own.update)})
-        for _ in range(0 if life else 3):
+        for _ in range(0 if incarnation else 3):
             for weight in model.parameters():
                 weight.grad = torch.ones_like(weight)
             optimizer.step()

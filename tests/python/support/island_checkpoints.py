@@ -23,10 +23,10 @@ import diloco
 STEPS, CUT = 12, 6  # of a whole run; when it is saved
 
 
-class Life:
-    """One life of an island: model, optimizer, schedule; what a checkpoint of it has."""
+class Incarnation:
+    """One incarnation of an island: model, optimizer, schedule; what a checkpoint of it has."""
 
-    def __init__(self, how: str, kind: str, syncer: str, load: Callable[[Life], None] | None = None) -> None:
+    def __init__(self, how: str, kind: str, syncer: str, load: Callable[[Incarnation], None] | None = None) -> None:
         self.how, self.rates = how, []
         self.model = shard(make_model(how), how)
         self.module = self.model.module if how == "ddp" else self.model
@@ -64,21 +64,26 @@ class Distributed:
     def __init__(self, path: str) -> None:
         self.path = path
 
-    def save(self, life: Life) -> None:
-        model, optimizer = dcp_state.get_state_dict(life.model, life.opt)
-        state = {"model": model, "optim": optimizer, "outer": life.opt.outer_state(), "schedule": life.schedule}
+    def save(self, incarnation: Incarnation) -> None:
+        model, optimizer = dcp_state.get_state_dict(incarnation.model, incarnation.opt)
+        state = {
+            "model": model,
+            "optim": optimizer,
+            "outer": incarnation.opt.outer_state(),
+            "schedule": incarnation.schedule,
+        }
         dcp.save(state, checkpoint_id=self.path)
 
-    def load(self, life: Life) -> None:
-        if not hasattr(life, "opt"):
-            model = dcp_state.get_model_state_dict(life.model)
+    def load(self, incarnation: Incarnation) -> None:
+        if not hasattr(incarnation, "opt"):
+            model = dcp_state.get_model_state_dict(incarnation.model)
             dcp.load({"model": model}, checkpoint_id=self.path)
-            dcp_state.set_model_state_dict(life.model, model)
+            dcp_state.set_model_state_dict(incarnation.model, model)
             return
-        optimizer = dcp_state.get_optimizer_state_dict(life.model, life.opt)
-        state = {"optim": optimizer, "outer": life.opt.outer_state(), "schedule": life.schedule}
+        optimizer = dcp_state.get_optimizer_state_dict(incarnation.model, incarnation.opt)
+        state = {"optim": optimizer, "outer": incarnation.opt.outer_state(), "schedule": incarnation.schedule}
         dcp.load(state, checkpoint_id=self.path)
-        dcp_state.set_optimizer_state_dict(life.model, life.opt, optim_state_dict=optimizer)
+        dcp_state.set_optimizer_state_dict(incarnation.model, incarnation.opt, optim_state_dict=optimizer)
 
 
 class OneFile:
@@ -87,25 +92,27 @@ class OneFile:
     def __init__(self, path: str) -> None:
         self.path = path + ".pt"
 
-    def save(self, life: Life) -> None:
+    def save(self, incarnation: Incarnation) -> None:
         options = dcp_state.StateDictOptions(full_state_dict=True, cpu_offload=True)
-        model, optimizer = dcp_state.get_state_dict(life.model, life.opt, options=options)
-        outer = life.opt.outer_state(full=True).state_dict()
+        model, optimizer = dcp_state.get_state_dict(incarnation.model, incarnation.opt, options=options)
+        outer = incarnation.opt.outer_state(full=True).state_dict()
         if Here.rank == 0:
-            state = {"model": model, "optim": optimizer, "outer": outer, "schedule": life.schedule.state_dict()}
+            state = {"model": model, "optim": optimizer, "outer": outer, "schedule": incarnation.schedule.state_dict()}
             torch.save(state, self.path)
         if dist.is_initialized():
             dist.barrier()
 
-    def load(self, life: Life) -> None:
+    def load(self, incarnation: Incarnation) -> None:
         state = torch.load(self.path, weights_only=True)
         options = dcp_state.StateDictOptions(full_state_dict=True)
-        if not hasattr(life, "opt"):
-            dcp_state.set_model_state_dict(life.model, state["model"], options=options)
+        if not hasattr(incarnation, "opt"):
+            dcp_state.set_model_state_dict(incarnation.model, state["model"], options=options)
             return
-        dcp_state.set_optimizer_state_dict(life.model, life.opt, optim_state_dict=state["optim"], options=options)
-        life.opt.outer_state().load_state_dict(state["outer"])
-        life.schedule.load_state_dict(state["schedule"])
+        dcp_state.set_optimizer_state_dict(
+            incarnation.model, incarnation.opt, optim_state_dict=state["optim"], options=options
+        )
+        incarnation.opt.outer_state().load_state_dict(state["outer"])
+        incarnation.schedule.load_state_dict(state["schedule"])
 
 
 class MainProcess:
@@ -114,22 +121,23 @@ class MainProcess:
     def __init__(self, path: str) -> None:
         self.path = path + ".main.pt"
 
-    def save(self, life: Life) -> None:
+    def save(self, incarnation: Incarnation) -> None:
         if Here.rank == 0:
-            schedule = life.schedule.state_dict()
+            schedule = incarnation.schedule.state_dict()
             torch.save(
-                {"model": life.module.state_dict(), "opt": life.opt.state_dict(), "schedule": schedule}, self.path
+                {"model": incarnation.module.state_dict(), "opt": incarnation.opt.state_dict(), "schedule": schedule},
+                self.path,
             )
         if dist.is_initialized():
             dist.barrier()
 
-    def load(self, life: Life) -> None:
+    def load(self, incarnation: Incarnation) -> None:
         state = torch.load(self.path, weights_only=True)
-        if not hasattr(life, "opt"):
-            life.module.load_state_dict(state["model"])
+        if not hasattr(incarnation, "opt"):
+            incarnation.module.load_state_dict(state["model"])
             return
-        life.opt.load_state_dict(state["opt"])
-        life.schedule.load_state_dict(state["schedule"])
+        incarnation.opt.load_state_dict(state["opt"])
+        incarnation.schedule.load_state_dict(state["schedule"])
 
 
 class FileEach(MainProcess):
@@ -138,9 +146,9 @@ class FileEach(MainProcess):
     def __init__(self, path: str) -> None:
         self.path = f"{path}.rank{Here.rank}.pt"
 
-    def save(self, life: Life) -> None:
-        state = {"model": life.module.state_dict(), "opt": life.opt.state_dict()}
-        torch.save(state | {"schedule": life.schedule.state_dict()}, self.path)
+    def save(self, incarnation: Incarnation) -> None:
+        state = {"model": incarnation.module.state_dict(), "opt": incarnation.opt.state_dict()}
+        torch.save(state | {"schedule": incarnation.schedule.state_dict()}, self.path)
 
 
 SAVERS: dict[str, Any] = {
@@ -153,25 +161,25 @@ SAVERS: dict[str, Any] = {
 
 @program
 def whole_run(how: str, kind: str, syncer: str, path: str) -> None:
-    life = Life(how, kind, syncer)
-    life.train(1, STEPS)
-    life.report("done", path + ".whole")
+    incarnation = Incarnation(how, kind, syncer)
+    incarnation.train(1, STEPS)
+    incarnation.report("done", path + ".whole")
 
 
 @program
 def first_half(how: str, kind: str, syncer: str, path: str, saver: str, cut: int = CUT) -> None:
-    life = Life(how, kind, syncer)
-    life.train(1, cut)
-    SAVERS[saver](path).save(life)
-    life.report("done", path + ".first")
+    incarnation = Incarnation(how, kind, syncer)
+    incarnation.train(1, cut)
+    SAVERS[saver](path).save(incarnation)
+    incarnation.report("done", path + ".first")
 
 
 @program
 def second_half(how: str, kind: str, syncer: str, path: str, saver: str, cut: int = CUT) -> None:
-    life = Life(how, kind, syncer, SAVERS[saver](path).load)
-    say("resumed", stats=life.opt.stats())
-    life.train(cut + 1, STEPS)
-    life.report("done", path + ".second")
+    incarnation = Incarnation(how, kind, syncer, SAVERS[saver](path).load)
+    say("resumed", stats=incarnation.opt.stats())
+    incarnation.train(cut + 1, STEPS)
+    incarnation.report("done", path + ".second")
 
 
 @program

@@ -142,7 +142,7 @@ class TorchrunJob(Job):
         self._begin(program, ranks)
         words = ["--standalone", "--nproc-per-node", ranks, "--max-restarts", 1, "--monitor-interval", 0.1]
         order = json.dumps(self._order | {"arguments": arguments})
-        # Without it, torch 2.13's second life reads from the agent's store where the first one's gloo could be reached.
+        # Without it, torch 2.13's restarted ranks read the dead ranks' Gloo addresses from the agent's store.
         code = "import os; os.environ['TORCH_DISABLE_SHARE_RDZV_TCP_STORE'] = '1'\n"
         code += "from torch.distributed.run import main; main()"
         self.process = LearnerProcess(*words, MAIN, order, code=code, name="torchrun", forks=forks())

@@ -85,7 +85,7 @@ def pipeline_in_lockstep(inner, syncer, steps):
 
 @program
 def pipeline_resumes(syncer, path, first):
-    """Six steps in all, in a run that merges every four. The first life makes five, and saves."""
+    """Six steps in all, in a run that merges every four. The first incarnation makes five, and saves."""
     pipeline = Pipeline()
     file = f"{path}.{Here.rank}"
     if not first:

@@ -64,15 +64,15 @@ def merged_to(out: Path, incarnation: str) -> dict[int, int]:
     return {e["fragment"]: one["to"] for e in merges for one in e["members"] if one["incarnation"] == incarnation}
 
 
-def training(out: Path, learner: str, life: int = 1) -> dict[str, Any]:
+def training(out: Path, learner: str, incarnation: int = 1) -> dict[str, Any]:
     """Waits until that process of the learner, counted from 1, is merged in every fragment. Returns its `join`."""
 
     def merged() -> dict[str, Any] | None:
         joins = list({e["incarnation"]: e for e in events(out, "join") if e["learner"] == learner}.values())
-        enough = len(joins) >= life and len(merged_to(out, joins[life - 1]["incarnation"])) == FRAGMENTS
-        return joins[life - 1] if enough else None
+        enough = len(joins) >= incarnation and len(merged_to(out, joins[incarnation - 1]["incarnation"])) == FRAGMENTS
+        return joins[incarnation - 1] if enough else None
 
-    return until(merged, lambda: f"{learner} is not merged in its life {life}\n{logs(out)}")
+    return until(merged, lambda: f"{learner} is not merged in its incarnation {incarnation}\n{logs(out)}")
 
 
 def assert_delivered(out: Path, join: dict[str, Any]) -> None:

@@ -21,8 +21,8 @@ def assert_quiet(directory, *outputs):
     printed = [line for lines in outputs for line in warnings_in(lines)]
     assert not printed, printed
     for file in directory.glob("*/logs/*.log"):
-        for life in file.read_text().split("diloco launch starts "):
+        for incarnation in file.read_text().split("diloco launch starts "):
             # A rank may notice that its peer is dead before the launcher ends it, and then logs that truly.
-            true = OF_A_DEAD_RANK if "rank 0 of this learner was killed" in life else set()
-            logged = warnings_in(life.splitlines(), ROUTINE | true)
+            true = OF_A_DEAD_RANK if "rank 0 of this learner was killed" in incarnation else set()
+            logged = warnings_in(incarnation.splitlines(), ROUTINE | true)
             assert not logged, (file, logged)

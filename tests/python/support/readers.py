@@ -26,7 +26,7 @@ def attach(learner, loader):
     loader.attach(learner)
 
 
-class Life:
+class Incarnation:
     def __init__(self, cleanup, at, name, loader, begin=attach, tally=None):
         self.model, self._tally = BatchCounter(Tally.MOST) if tally else small_model(), tally
         self.learner = diloco.Learner(self.model, getattr(at, "endpoint", at), learner_id=name, join_timeout_s=100)
@@ -71,9 +71,9 @@ class Tally:
             part.data.numpy()[len(self._batches)] += 1
         self._batches.append(samples)
 
-    def covered(self, lives, samples):
+    def covered(self, incarnations, samples):
         """Stops the learners, and returns the coverage by the batches that all parts of the final weights have."""
-        for one in lives:
+        for one in incarnations:
             one.stop()
         merged = set.intersection(*batches_in(one.model.state_dict()))
         return _covered(chain(*(self._batches[at] for at in sorted(merged))), samples)

@@ -1,4 +1,4 @@
-"""What happens to the sites of sites_world.py. A life is a row of acts. In each, some BLOWS come in quick succession,
+"""What happens to the sites of sites_world.py. A scenario has several acts. Each has some BLOWS in quick succession,
 one of the TURNS follows before the run has recovered, and then the faults stop until all sites train again.
 
 An event is a function of the world and of its own dice. A new one goes into one of the tables.
@@ -282,7 +282,7 @@ def finish_learner(world: World, dice: Random) -> None:
 
 
 def spend_budget(world: World, dice: Random) -> None:
-    """Steps count for more tokens from now on, so a life does not depend on the machine's speed."""
+    """Steps count for more tokens from now on, so a scenario does not depend on the machine's speed."""
     for site in world.sites:
         site.expected = {0}
     world.order("afterwork", dice.choice([0, 1, 3]))
@@ -342,7 +342,7 @@ TURNS: dict[Event, int] = {
 LAST_TURNS: dict[Event, int] = {spend_budget: 2, stop_run: 1}
 
 
-# Lives that have shown a fault keep their acts when the tables change.
+# Scenarios that have shown a fault keep their acts when the tables change.
 KEPT: dict[int, list[list[Event]]] = {
     11: [
         [kill_rank, cut, kill_launcher],
@@ -378,8 +378,8 @@ def draw(seed: int, acts: int = 4) -> list[list[Event]]:
     return [some(BLOWS, dice.randint(0, 2)) + some(turns, 1) for turns in tables]
 
 
-def live(seed: int, folder: Path) -> Evidence:
-    """The seed decides the sites, the events and their victims, but not how the processes interleave. The life ends
+def run_scenario(seed: int, folder: Path) -> Evidence:
+    """The seed decides the sites, the events and their victims, but not how the processes interleave. The scenario ends
     with the first act that breaks a rule. What the launchers said is kept in SITE.txt."""
     dice, acts = Random(seed), draw(seed)
     shapes = [(1, 2), (2, 1), (1, 1)][: dice.choice([2, 3])]

@@ -1,6 +1,6 @@
-"""What must hold in every life of sites_world.py. A rule reads the Evidence, and gives a sentence for each violation.
+"""What must hold in every scenario of sites_world.py. A rule reads the Evidence, and describes each violation.
 
-A new rule goes into RULES, and needs a forgery in test_real_lives.py that shows it failing.
+A new rule goes into RULES, and needs a forgery in test_real_scenarios.py that shows it failing.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def _repeated_in(part: set[int], seen: Evidence) -> set[int]:
 
 
 def every_sample_is_in_the_weights(seen: Evidence) -> Iterator[str]:
-    """It judges those that count as read. The life has waited until the run had read the others again."""
+    """It judges those that count as read. The scenario has waited until the run had read the others again."""
     read = {sample for span in zip(seen.read[::2], seen.read[1::2], strict=True) for sample in range(*span)}
     for index, part in enumerate(seen.parts):
         if lacking := read.difference(*(row["samples"] for row in seen.batches if row["number"] in part)):
@@ -185,7 +185,7 @@ def the_audit_is_exact(seen: Evidence) -> Iterator[str]:
 
 
 def all_sites_end_with_one_model(seen: Evidence) -> Iterator[str]:
-    if seen.audit:  # The life is over.
+    if seen.audit:  # The scenario is over.
         models = {site: end.model for site, end in seen.joint_endings[-1].items()}
         if set(models.values()) != {seen.joint_endings[-1][FIRST].stored_model}:
             yield f"expected the stored weights at every site, got the models {models}"

@@ -28,11 +28,11 @@ from diloco._tools.replay.replay import write_safetensors
 
 SETTINGS = 'num_fragments = 4\nweights = "equal"\n'  # Beside the large last steps, others would be rounded away.
 HANG_S, STOP_S, HOSTED_WITHIN_S = 8, 30, 25
-SLOW_DISK_BYTES_PER_S = 10e6  # The syncer of a large life then stores only about every fifth sync.
+SLOW_DISK_BYTES_PER_S = 10e6  # The syncer of a large scenario then stores only about every fifth sync.
 
 
 class BrokenOff(Exception):
-    """The life cannot go on, and the Evidence says why."""
+    """The scenario cannot go on, and the Evidence says why."""
 
 
 @dataclass
@@ -209,7 +209,7 @@ class World:
         site.launcher = self._start(site, *words, LAUNCHED_AT=str(site.out))
 
     def close(self) -> None:
-        """Ends what a life that broke off has left running."""
+        """Ends what a scenario that broke off has left running."""
         for site in self.sites:
             if site.launcher:
                 site.launcher.close()

@@ -120,9 +120,9 @@ def test_a_learner_killed_in_any_phase_is_nobody_elses_business(phase, run, tap)
         syncer.wait_merges(other.learner_id, 4, start=after)
         never_stopped(other, starts[others.index(other)])
     report = run.end(syncer, *others)
-    lives = report["learners"].get("victim", {"incarnations": []})["incarnations"]
+    incarnations = report["learners"].get("victim", {"incarnations": []})["incarnations"]
     if phase != "before_hello":
-        assert [life["state"] for life in lives] == ["lost"]
+        assert [incarnation["state"] for incarnation in incarnations] == ["lost"]
     assert report["learners"]["a"]["fragments_merged"] == report["fragments"]
 
 
@@ -176,7 +176,7 @@ def test_random_kills_under_load(run, sized, record_property):
     assert after <= before + fragment, f"{before=} {after=} {fragment=}"
     report = run.end(syncer, *steady, *victims.values())
     for name in "xy":
-        states = [life["state"] for life in report["learners"][name]["incarnations"]]
+        states = [incarnation["state"] for incarnation in report["learners"][name]["incarnations"]]
         assert sorted(states) == ["closed"] + ["lost"] * (kills // 2)
 
 
@@ -265,9 +265,9 @@ def test_a_paused_learner_stalls_nobody_and_is_counted_once(run, sized, record_p
     back = syncer.wait_for("join", lambda event: event["learner"] == "b", start=after)
     syncer.wait_merges("b", 4)
     report = run.end(syncer, b, c)
-    lives = report["learners"]["b"]["incarnations"]
-    assert [life["incarnation"] for life in lives] == [back["incarnation"]]
-    assert lives[0]["merged"] > 0
+    incarnations = report["learners"]["b"]["incarnations"]
+    assert [one["incarnation"] for one in incarnations] == [back["incarnation"]]
+    assert incarnations[0]["merged"] > 0
 
 
 def test_a_duplicate_id_is_refused_and_the_first_is_not_disturbed(run):

@@ -95,8 +95,8 @@ def test_a_drained_learner_brings_all_its_work_and_ends(run):
     assert syncer.wait_for("leave")["why"] == "said goodbye"
     assert command(syncer, "drain", "b") == 2
     syncer.wait_merges("a", 8)  # each fragment at least once more
-    lives = run.end(syncer, stays)["learners"]["b"]["incarnations"]
-    assert lives[0]["merged"] == lives[0]["processed"] > 0, lives
+    incarnations = run.end(syncer, stays)["learners"]["b"]["incarnations"]
+    assert incarnations[0]["merged"] == incarnations[0]["processed"] > 0, incarnations
     assert "[order-refused]" not in "".join(syncer.stderr_lines)
 
 
@@ -156,7 +156,7 @@ def test_orders_outlive_the_syncer_until_it_is_started_with_another_value(syncer
 
     def at_start(says: str = "", **settings: Any) -> tuple[str, str]:
         with start(**settings) as server:
-            server.wait_for("ctl")  # the tape of each life explains its merges
+            server.wait_for("ctl")  # the tape of each incarnation explains its merges
             server.wait_line(says)
             told = server.status()["settings"]
         return told["outer_lr"], told["grace"]

@@ -1,4 +1,4 @@
-"""Learners that come with weights of another life of the syncer: damaged ones, different ones, and further ones."""
+"""Learners that come with damaged, different or newer weights from another incarnation of the syncer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Over real connections: those who crash while joining block nobody, and every life has a number of its own."""
+"""Over real connections: those who crash while joining block nobody, and every incarnation has a number of its own."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_crashed_joins_block_no_quorum(process: Any, syncer: Any, program: Any, 
     assert sum(event["why"].startswith("silent for") for event in leaves) >= silent
 
 
-def test_a_life_is_numbered_at_random_and_not_from_the_launcher(monkeypatch: pytest.MonkeyPatch, nobody: str) -> None:
+def test_an_incarnation_is_random_and_not_from_the_launcher(monkeypatch: pytest.MonkeyPatch, nobody: str) -> None:
     """F079: the launcher's restart count is no part of it, whether it differs or, as after a lost node, does not."""
     seen = set()
     with diloco.Syncer(**QUICK, shutdown_s=0.2) as syncer:
@@ -86,8 +86,8 @@ def test_a_life_is_numbered_at_random_and_not_from_the_launcher(monkeypatch: pyt
     assert other.stdout.strip() not in seen  # another process of the same name, rank and count
 
 
-def test_frames_of_a_dead_life_are_refused() -> None:
-    """F079: a later life of the same name has taken over; what the earlier one still says counts for nothing."""
+def test_frames_of_a_dead_incarnation_are_refused() -> None:
+    """F079: a later incarnation of the same name has taken over; what the earlier one still says counts for nothing."""
     layout = layout_of(small_model())
     with (
         diloco.Syncer(**QUICK | {"heartbeat_timeout_s": 30.0}, shutdown_s=0.2) as syncer,
@@ -119,7 +119,7 @@ def reject_of(raw: RawLearner) -> dict[str, Any]:
 
 
 class TestSuccessor:
-    """What a killed learner has sent may arrive after the HELLO of its next life."""
+    """What a killed learner has sent may arrive after the HELLO of its next incarnation."""
 
     @pytest.fixture(autouse=True)
     def probed(self):
@@ -154,6 +154,6 @@ class TestSuccessor:
         assert (self.third.receive().name, self.newcomer.receive().name) == ("welcome", "rehello")
 
     @pytest.mark.parametrize("incarnation", [5, 6])
-    def test_its_next_attempt_or_life_is_asked_again(self, incarnation):
+    def test_its_next_attempt_or_incarnation_is_asked_again(self, incarnation):
         self.third.send("hello", self.hello, incarnation=incarnation)
         assert self.third.receive().name == "rehello"

@@ -10,13 +10,13 @@ from zmtp import RawPeer, pack
 import diloco
 from diloco._base.light import light
 
-LIVES, TOKENS = 1200, 10**9
+INCARNATIONS, TOKENS = 1200, 10**9
 
 
 def test_retired_incarnations_count_once_through_restarts_and_snapshots(syncer, process, tmp_path):
-    def visit(life, tokens):
+    def visit(incarnation, tokens):
         with RawPeer(running.endpoint) as peer:
-            peer.send("hello", pack(hello_body(layout, "restless", tokens=tokens)), incarnation=life)
+            peer.send("hello", pack(hello_body(layout, "restless", tokens=tokens)), incarnation=incarnation)
             answer = peer.receive()
             if answer.name == "welcome":
                 peer.send("goodbye", session=answer.header["session"])
@@ -30,24 +30,24 @@ def test_retired_incarnations_count_once_through_restarts_and_snapshots(syncer, 
     running = syncer(state_dir=tmp_path / "state", max_tokens_per_step=TOKENS)
     (fleet,) = start_light(process, running.endpoint)
     layout = layout_at(running)
-    assert all(visit(life, TOKENS).name == "welcome" for life in range(1, LIVES + 1))
+    assert all(visit(incarnation, TOKENS).name == "welcome" for incarnation in range(1, INCARNATIONS + 1))
     running.wait_merges(FIRST, 4)
     running.stop()
 
     fleet.pause()  # A syncer first retires incarnations as soon as it has its weights, and then every minute.
     running = syncer(bind=running.endpoint, state_dir=tmp_path / "state")
-    visit(LIVES + 1, 0)
+    visit(INCARNATIONS + 1, 0)
     fleet.resume()
     running.wait_merges(FIRST, 8)
     diloco.snapshot(running.endpoint, tmp_path / "snapshot")
     with safe_open(next(tmp_path.glob("snapshot/fragment-*")), "np") as file:
-        retired = set(range(1, LIVES + 1)) - {row[0] for row in json.loads(file.metadata()["trained"])}
-    assert len(retired) == LIVES - 1024
+        retired = set(range(1, INCARNATIONS + 1)) - {row[0] for row in json.loads(file.metadata()["trained"])}
+    assert len(retired) == INCARNATIONS - 1024
     assert visit(min(retired), TOKENS).body()["code"] == "superseded"
-    assert counts(running) == counts(syncer(from_snapshot=tmp_path / "snapshot")) == (0, LIVES)
+    assert counts(running) == counts(syncer(from_snapshot=tmp_path / "snapshot")) == (0, INCARNATIONS)
     assert 0 < light.stored_state(tmp_path / "snapshot")[1] < TOKENS
     running.stop()
 
     running = syncer(bind=running.endpoint, state_dir=tmp_path / "state")
     running.wait_merges(FIRST, 4)
-    assert counts(running) == (0, LIVES)
+    assert counts(running) == (0, INCARNATIONS)

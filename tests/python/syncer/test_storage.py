@@ -56,7 +56,7 @@ def published(syncer) -> dict[int, int]:
 
 
 def test_a_run_outlives_all_its_processes(run, tmp_path):
-    """Also F129, F130: the next life has the weights and the momentum; new learners take the weights up."""
+    """Also F129, F130: the next incarnation has the weights and the momentum; new learners take the weights up."""
     folder = tmp_path / "state"
     momentum = {"outer_optimizer": "nesterov", "outer_lr": 0.5, "outer_momentum": 0.3}
     old = run.syncer(options=["--state-dir", str(folder)], durability="merge", **momentum)
@@ -93,7 +93,7 @@ def half_written(folder: Path) -> bool:
 
 def test_killed_at_random_moments_of_storing_nothing_published_is_lost(run, process, tmp_path, sized, record_property):
     """With durability = merge (F117). The learners come back by themselves, no token is merged twice (wire case 71),
-    and the tape of all lives replays."""
+    and the tape of all incarnations replays."""
     folder, capture = tmp_path / "state", str(tmp_path / "capture")
     settings = {"sync_every": 4, "outer_optimizer": "nesterov", "outer_momentum": 0.5, "heartbeat_timeout_s": 60}
     syncer = run.syncer(options=["--state-dir", str(folder), "--capture", capture], durability="merge", **settings)

@@ -148,21 +148,21 @@ def test_the_tail_of_a_killed_learner_is_lost(tmp_path: Path) -> None:
     assert report["ok"]
     assert report["ledger"]["discarded"] == {"lost": 40 + 100}
     assert report["ledger"]["outstanding"] == 60
-    assert [life["state"] for life in report["learners"]["a"]["incarnations"]] == ["lost", "closed"]
+    assert [incarnation["state"] for incarnation in report["learners"]["a"]["incarnations"]] == ["lost", "closed"]
 
 
-def test_a_later_life_marks_the_earlier_one_lost(tmp_path: Path) -> None:
+def test_a_later_incarnation_marks_the_earlier_one_lost(tmp_path: Path) -> None:
     write_ledger(tmp_path, "a", A, 100, closed=False)
     write_ledger(tmp_path, "a", A2, 30, closed=False)
     report = run_audit(tmp_path, join("a", A), join("a", A2))
-    assert [life["state"] for life in report["learners"]["a"]["incarnations"]] == ["lost", "running"]
+    assert [incarnation["state"] for incarnation in report["learners"]["a"]["incarnations"]] == ["lost", "running"]
 
 
 def test_lives_are_in_the_order_they_joined(tmp_path: Path) -> None:
     write_ledger(tmp_path, "a", A, 100)
     write_ledger(tmp_path, "a", A2, 30)
     report = run_audit(tmp_path, join("a", A2), join("a", A))
-    assert [life["tokens"] for life in report["learners"]["a"]["incarnations"]] == [30, 100]
+    assert [incarnation["tokens"] for incarnation in report["learners"]["a"]["incarnations"]] == [30, 100]
 
 
 def test_a_learner_that_left_and_came_back_is_not_lost(tmp_path: Path) -> None:
@@ -206,8 +206,8 @@ def test_a_new_start_voids_every_earlier_merge(tmp_path: Path) -> None:
     assert report["ledger"]["merged"] == 50
 
 
-def test_a_recovery_after_a_new_start_in_the_same_life_counts(tmp_path: Path) -> None:
-    """A fresh learner came first, then one that held the old weights: the life began from those."""
+def test_a_recovery_after_a_new_start_in_the_same_incarnation_counts(tmp_path: Path) -> None:
+    """A fresh learner came first, then one that held the old weights: the incarnation began from those."""
     write_ledger(tmp_path, "a", A, 100)
     before = [merge(0, (1, 1), ("a", A, 0, 40)), merge(0, (1, 2), ("a", A, 40, 80))]
     init: Event = {"event": "init", "t": 0.0, "fragment": 0, "version": [2, 0], "from": "b"}

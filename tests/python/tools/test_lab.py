@@ -68,10 +68,10 @@ def test_every_cell_has_four_hours_and_a_hundred_failures() -> None:
 
 def without_the_cores(spec: dict[str, Any]) -> dict[str, float]:
     """Goodput follows from the failures alone, so those are sampled and nothing is merged."""
-    lives = [goodput.goodput(one["failures"], spec["horizon_s"], one["seed"]) for one in spec["learners"]]
+    incarnations = [goodput.goodput(one["failures"], spec["horizon_s"], one["seed"]) for one in spec["learners"]]
     result = dict.fromkeys(("uptime", "core_events", "merged_goodput", "outer_progress", "merges", "members"), 0.0)
-    result["goodput"] = sum(life["goodput"] for life in lives) / len(lives)
-    result["failures"] = sum(life["failures"] for life in lives)
+    result["goodput"] = sum(incarnation["goodput"] for incarnation in incarnations) / len(incarnations)
+    result["failures"] = sum(incarnation["failures"] for incarnation in incarnations)
     return result
 
 

@@ -33,7 +33,7 @@ ONE_ISOTROPIC = {"merge_overrides": "^2.weight=iso"}  # the other matrices have 
 
 
 class Tape:
-    """What a run has left: logs of every life of the syncer, and the folder of payloads."""
+    """What a run has left: logs of every incarnation of the syncer, and the folder of payloads."""
 
     def __init__(self, folder: Path) -> None:
         self.capture = folder / "capture"
@@ -64,8 +64,8 @@ def recorded(folder: Path, rounds: int) -> Tape:
             stack.callback(running[name].close)
 
         syncer: SyncerProcess | None = None
-        for life in range(2):
-            tape.logs.append(folder / f"events-{life}.jsonl")
+        for incarnation in range(2):
+            tape.logs.append(folder / f"events-{incarnation}.jsonl")
             folders = ["--capture", str(tape.capture), "--state-dir", str(folder / "state")]
             options = {"event_log": tape.logs[-1], "options": folders, **QUICK, **MOMENTUM, **ONE_ISOTROPIC}
             syncer = SyncerProcess(**options) if syncer is None else syncer.restart(**options)
@@ -246,7 +246,7 @@ def test_full_capture_ends_loudly_and_the_run_goes_on(
     assert "versions cannot be made again, the first in round" in tape.replay(status=1)
 
 
-def life(*events: dict[str, Any]) -> list[dict[str, Any]]:
+def incarnation(*events: dict[str, Any]) -> list[dict[str, Any]]:
     """`events` around one merge: opened at 1.0 s, closed at 1.5 s, written at 1.6 s; a to d were asked, a is in."""
     member = {
         "learner": "a",
@@ -275,7 +275,7 @@ def life(*events: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def test_the_late_and_the_absent_are_explained() -> None:
-    events = life(
+    events = incarnation(
         {"event": "late", "t": 1.2, "learner": "b", "fragment": 1, "round": 6},
         {"event": "late", "t": 1.75, "learner": "b", "fragment": 2, "round": 7},
         {"event": "leave", "t": 1.3, "learner": "c", "why": "silent for 5 s"},
@@ -295,7 +295,7 @@ def test_the_late_and_the_absent_are_explained() -> None:
 @pytest.mark.parametrize("name", ["", "x", "1.x", ".7", "1.2.3", "-1"])
 def test_names_of_rounds_that_are_none(name: str) -> None:
     with pytest.raises(ValueError, match="expected a round like 17"):
-        rounds.find(life(), name)
+        rounds.find(incarnation(), name)
 
 
 def test_no_weights_are_written_while_a_fragment_has_none(tape: Tape, tmp_path: Path) -> None:

@@ -535,7 +535,7 @@ def test_a_contribution_that_is_not_finite_is_refused_and_told(cluster: Cluster,
 
 
 def test_a_base_of_an_earlier_epoch_is_stale(cluster: Cluster) -> None:
-    """F063: what was computed against the weights of an earlier life of the syncer is not applied."""
+    """F063: what was computed against the weights of an earlier incarnation of the syncer is not applied."""
     start = cluster.syncer.mark()
     with cluster.join() as raw:
         raw.contribute(raw.pulled(), 1.0, base=[0, 3])

@@ -43,10 +43,10 @@ class Held:
 def test_the_anchor_is_the_shadow_whatever_is_lost(downlink, run, tap, sized, record_property):
     syncer = run.syncer(downlink_dtype=downlink)
     relays = {name: tap(syncer) for name in "abc"}
-    lives = dict.fromkeys("abc", 0)
+    incarnations = dict.fromkeys("abc", 0)
 
     def start(name: str) -> TinyLearner:
-        lives[name] += 1
+        incarnations[name] += 1
         return run.learner(relays[name], name, seed=ord(name), width=64)
 
     learners = {name: start(name) for name in "abc"}
@@ -73,7 +73,7 @@ def test_the_anchor_is_the_shadow_whatever_is_lost(downlink, run, tap, sized, re
     record_property("downlink", downlink_status)
     assert held.compared > 0
     assert downlink_status["changes"] > 0
-    assert downlink_status["images"] >= len(held.fragments) * sum(lives.values())
+    assert downlink_status["images"] >= len(held.fragments) * sum(incarnations.values())
     report = run.end(syncer, *learners.values())
     assert report["learners"]["a"]["fragments_merged"] == report["fragments"]
 

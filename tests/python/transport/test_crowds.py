@@ -86,7 +86,7 @@ def test_who_does_not_read_is_sent_one_window_whatever_its_hello_grants(run, pro
 
 
 def test_a_crowd_returns_to_a_restarted_syncer(run, process, sized, record_property):
-    """F075: everybody is back by itself, in the same life, and merged."""
+    """F075: everybody is back by itself, in the same incarnation, and merged."""
     count = sized("learners", 32, 500)
     old = run.syncer(max_learners=count, sync_every=4, **PATIENT)
     fleets = start_light(process, old.endpoint, count, step_s=count / 250, ledger_dir=run.ledgers)
@@ -137,8 +137,8 @@ def test_max_learners_have_room_for_their_ranks_leases_and_donors(learners, rank
         peer.send(*message, **fields)
         return peer
 
-    for life in range(1, learners + 1):
-        welcome = connect("hello", pack(hello_body(layout, f"l{life}", **island)), incarnation=life).expect("welcome")
+    for index in range(1, learners + 1):
+        welcome = connect("hello", pack(hello_body(layout, f"l{index}", **island)), incarnation=index).expect("welcome")
         session = {"session": welcome.header["session"], "transfer": welcome.body()["lane_token"], "parts": ranks}
         for rank in range(ranks):
             connect("lane", pack({"part": [[[rank], [1]]]}) if rank else b"", part=rank, **session)

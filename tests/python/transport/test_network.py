@@ -77,8 +77,8 @@ def test_a_pulled_cable_is_noticed_and_survived(run, central, site, sized, recor
         record_property(f"longest call of {one.learner.learner_id} s", round(longest, 4))
         assert longest < 1.0
     report = run.end(central, a.learner, b.learner)
-    lives = report["learners"]["a"]["incarnations"]
-    assert [life["incarnation"] for life in lives] == [back["incarnation"]]  # the same life, not a second one
+    incarnations = report["learners"]["a"]["incarnations"]
+    assert [one["incarnation"] for one in incarnations] == [back["incarnation"]]  # It has not restarted.
 
 
 @pytest.mark.parametrize("deaf", ["learner", "syncer"])

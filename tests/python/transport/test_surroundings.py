@@ -58,8 +58,8 @@ def test_a_name_is_resolved_again_when_the_syncer_has_moved(run, process, host, 
     here = host("here", hosts_file=names)
     old = run.syncer(bind="127.0.0.2:0", place=here)
     start_light(process, f"moving:{old.port}", place=here)
-    life = old.wait_for("join")["incarnation"]
+    incarnation = old.wait_for("join")["incarnation"]
     old.kill()
     names.write_text("127.0.0.3 moving\n")
     new = run.syncer(bind=f"127.0.0.3:{old.port}", place=here)
-    assert new.wait_for("join")["incarnation"] == life
+    assert new.wait_for("join")["incarnation"] == incarnation

@@ -207,7 +207,7 @@ def test_shards_that_fill_a_link_together_each_measure_the_whole_sync(
     assert both(shards)[0]["learners"][0]["download_s_per_sync"] == whole_s
 
 
-def test_an_earlier_incarnation_counts_only_in_the_sums_over_lives(both: Both, shards: list[Status]) -> None:
+def test_an_earlier_incarnation_counts_only_in_the_sums_over_incarnations(both: Both, shards: list[Status]) -> None:
     shards[0]["learners"][0] |= {"state": "stalled", "incarnation": "0123"}
     status, page = both(shards)
     wanted = {"step": 99, "finished": False, "upload_s_per_sync": 3.0, "in_rounds": 1.0, "outliers": 3, "lives": 3}

@@ -15,7 +15,7 @@ def fault(function):
 
 
 def host_fault(function):
-    """Only lives with hosts draw these."""
+    """Only scenarios with hosts draw these."""
     HOST_FAULTS[function.__name__] = function
     return function
 

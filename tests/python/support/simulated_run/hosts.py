@@ -62,15 +62,15 @@ class Hosting:
 
     @property
     def listening(self):
-        return {name: hosted_shard.address for name, hosted_shard in self.hosted_shards.items()}
+        return {name: hosted.address for name, hosted in self.hosted_shards.items()}
 
     def tick(self):
-        for name, hosted_shard in list(self.hosted_shards.items()):
-            if hosted_shard.terminated:
-                hosted_shard.stop()
+        for name, hosted in list(self.hosted_shards.items()):
+            if hosted.terminated:
+                hosted.stop()
                 self.site.end(name, Outcome.FINISHED)
-            elif hosted_shard.leased_until is not None and not hosted_shard.may_merge:
-                hosted_shard.store(at_exit=True)
+            elif hosted.leased_until is not None and not hosted.may_merge:
+                hosted.store(at_exit=True)
                 self.site.end(name, Outcome.FAILED)
         for index, role in list(self.syncer.parked.items()) if not self.site.joins else ():
             if role is None:  # It was told to end.
@@ -88,8 +88,8 @@ class Hosting:
 
     def terminate(self, name):
         index = self.site.options.shard_names.index(name)
-        if hosted_shard := self.hosted_shards.get(name):
-            hosted_shard.terminated = True
+        if hosted := self.hosted_shards.get(name):
+            hosted.terminated = True
         elif not self.site.joins and index in self.syncer.parked:
             self.syncer.parked[index] = None
 
@@ -108,9 +108,9 @@ class Hosting:
                 syncer.marked.pop(assignment.shard, None)
                 return DONE
             case events.GrantLease((assignment, until)):
-                hosted_shard = syncer.host_of(assignment.shard)
-                if hosted_shard and hosted_shard.assignment == assignment and not world.loses(("orders", site.name)):
-                    hosted_shard.leased_until = until
+                hosted = syncer.host_of(assignment.shard)
+                if hosted and hosted.assignment == assignment and not world.loses(("orders", site.name)):
+                    hosted.leased_until = until
                     syncer.leased.add(assignment)
             case events.ExportCopy():
                 site.outdated_model = dict(syncer.last_copy)
@@ -130,13 +130,13 @@ class Hosting:
             rules.outdated_files_are_not_copied(syncer, index)
             self.files[action.assignment] = syncer.stored[index]
         elif isinstance(action, events.FetchShard):
-            hosted_shard = next((one for one in syncer.hosted_shards if one.address == action.address), None)
-            if not (hosted_shard and hosted_shard.is_parked and hosted_shard.on_disk is not None) or hosted_shard.site.cut:
+            hosted = next((one for one in syncer.hosted_shards if one.address == action.address), None)
+            if not (hosted and hosted.is_parked and hosted.on_disk is not None) or hosted.site.cut:
                 return FAILED
             if self.world.has("full disk"):
                 return FAILED
             assert index not in syncer.shards
-            syncer.stored[index] = hosted_shard.on_disk
+            syncer.stored[index] = hosted.on_disk
             syncer.renewed.add(action.assignment)
         elif isinstance(action, events.RestoreShard):
             if self.world.has("full disk") or index not in syncer.last_copy:

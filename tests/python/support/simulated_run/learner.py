@@ -1,4 +1,4 @@
-"""One life of a learner: its script, and the process around it. Each of its steps has one token."""
+"""One incarnation of a learner: its script, and the process around it. Each of its steps has one token."""
 
 from diloco._base.rank_reports import Event, RankReport
 from diloco._launcher.core.events import Outcome

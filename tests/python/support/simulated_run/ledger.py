@@ -11,7 +11,7 @@ class Weights(int):
 
 
 def samples_in(weights):
-    """The weights that a life begins with have one sample for each step."""
+    """The weights that a scenario starts from have one sample for each step."""
     return getattr(weights, "samples", tuple(range(weights or 0)))
 
 

@@ -39,12 +39,14 @@ def shard_is_not_the_last_holder(site, shard):
     check(is_stored or _insists(site) or site.machine.moves_shards, "the last holder was ended")
 
 
-def a_shard_merges_at_one_site(hosted_shard):
+def a_shard_merges_at_one_site(hosted):
     """It counts whether or not a learner reaches the host. Learners of an abandoned timeline are of no concern."""
-    syncer = hosted_shard.syncer
-    if hosted_shard.timeline == hosted_shard.world.directory.timeline and not hosted_shard.world.directory.has_lost_merges:
-        check(syncer.marked.get(hosted_shard.index) == hosted_shard.assignment, "a host may merge a shard that is not marked as away")
-        check(hosted_shard.index not in syncer.shards, "two sites may merge one shard")
+    syncer = hosted.syncer
+    if hosted.timeline == hosted.world.directory.timeline and not hosted.world.directory.has_lost_merges:
+        check(
+            syncer.marked.get(hosted.index) == hosted.assignment, "a host may merge a shard that is not marked as away"
+        )
+        check(hosted.index not in syncer.shards, "two sites may merge one shard")
 
 
 def a_mark_stays_until_the_weights_are_back(syncer, assignment):

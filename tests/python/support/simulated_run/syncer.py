@@ -102,7 +102,7 @@ class Syncer:
 
     @property
     def hosted_shards(self):
-        return [hosted_shard for site in self.world.sites for hosted_shard in site.hosting.hosted_shards.values()]
+        return [hosted for site in self.world.sites for hosted in site.hosting.hosted_shards.values()]
 
     def host_of(self, index):
         """Returns the process to which the first site sends the clients of a shard, if they get there."""
@@ -121,7 +121,9 @@ class Syncer:
     @property
     def merging(self):
         hosted = {
-            one.index: one for one in self.hosted_shards if self.marked.get(one.index) == one.assignment and not one.is_parked
+            one.index: one
+            for one in self.hosted_shards
+            if self.marked.get(one.index) == one.assignment and not one.is_parked
         }
         return hosted | self.shards
 
@@ -158,9 +160,9 @@ class Syncer:
             shard.tick(
                 [one for one in learners if shard in self.reached_by(one.site)] if shard.assignment else learners
             )
-        for hosted_shard in self.hosted_shards:
-            if hosted_shard not in shards and not self.world.has(("frozen", hosted_shard.index)):
-                hosted_shard.tick([])
+        for hosted in self.hosted_shards:
+            if hosted not in shards and not self.world.has(("frozen", hosted.index)):
+                hosted.tick([])
         self.trained |= {one.name for one in learners if one.sent and one.step}
         self.view = self._view(shards) if shards else None
 

@@ -1,4 +1,4 @@
-"""One life of a run: it meets its faults, and then the same commands must bring it to one model."""
+"""One scenario of a run: it meets its faults, and then the same commands must bring it to one model."""
 
 from collections import Counter
 from itertools import count
@@ -39,7 +39,7 @@ class Plan(NamedTuple):
 
 
 class Event(NamedTuple):
-    """It happens `ticks` after the site's launcher has entered the phase, or without one, after the life's start."""
+    """It happens `ticks` after the site's launcher has entered the phase, or without a phase, after the start."""
 
     site: int
     phase: Phase | None
@@ -81,7 +81,7 @@ class World:
     def connected(self):
         return [one for site in self.sites if not site.cut for one in site.learners.values() if one.connected]
 
-    def live(self):
+    def run(self):
         self.launch_all()
         if 0 < len(self.syncer.rescued or self.syncer.stored) < self.plan.shards:
             return  # No command brings back a fragment that died before any disk had room for it.
@@ -127,7 +127,7 @@ class World:
             self.happened.append(("a site takes over", None))
 
     def last_minute(self):
-        """Lives without faults, and returns the ticks of the minute before the first site has written its model."""
+        """Runs without faults, and returns the ticks of the minute before the first site has written its model."""
         self.launch_all()
         (written_at, *_) = (now for now, site, *_, what in self.story if isinstance(what, WriteModel))
         return [tick for tick, now in enumerate(self._times) if written_at - 60 <= now <= written_at]

@@ -1,5 +1,5 @@
-"""Random lives of a run over two or three launched sites, with real processes. support/sites_events.py has the events,
-and support/sites_rules.py the rules. `LIFE_SEEDS="3 17" pytest -s` on this file shows those lives as they go."""
+"""Random scenarios of two or three launched sites, with real processes. support/sites_events.py has the events,
+and support/sites_rules.py the rules. `SCENARIO_SEEDS="3 17" pytest -s` on this file shows those as they run."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 import sites_rules as rules
-from sites_events import BLOWS, LAST_TURNS, TURNS, draw, has_host, has_trainer, live
+from sites_events import BLOWS, LAST_TURNS, TURNS, draw, has_host, has_trainer, run_scenario
 
 SOAK_SEEDS, CI_SEED = range(20), 11
 USUAL_SEEDS = SOAK_SEEDS if os.environ.get("DILOCO_SOAK") == "1" else [CI_SEED]
-SEEDS = [int(seed) for seed in os.environ.get("LIFE_SEEDS", "").split() or USUAL_SEEDS]
+SEEDS = [int(seed) for seed in os.environ.get("SCENARIO_SEEDS", "").split() or USUAL_SEEDS]
 
 
 def forge(site: str, **facts: object):
@@ -47,7 +47,7 @@ def train_one_batch_for_ever(seen: rules.Evidence) -> None:
 
 
 SUCCESS = {"status": 0, "result": {"status": 0, "codes": [], "sites_without_model": []}}
-# Each of these changes the evidence of a sound life as a faulty launcher would.
+# Each of these changes the evidence of a sound scenario as a faulty launcher would.
 FORGERIES = {
     rules.newest_weights_reach_a_disk: [lose_a_round],
     rules.success_means_a_current_model: [
@@ -87,9 +87,9 @@ FORGERIES = {
 @pytest.mark.parametrize(
     "seed", [pytest.param(one, marks=[pytest.mark.frameworks] * has_trainer(one)) for one in SEEDS]
 )
-def test_a_random_life_keeps_the_rules(seed: int, tmp_path: Path, sized) -> None:
-    sized("of lives", 1, len(SOAK_SEEDS))
-    seen = live(seed, tmp_path)
+def test_a_random_scenario_keeps_the_rules(seed: int, tmp_path: Path, sized) -> None:
+    sized("of scenarios", 1, len(SOAK_SEEDS))
+    seen = run_scenario(seed, tmp_path)
     (tmp_path / "evidence.pickle").write_bytes(pickle.dumps(seen))
     if found := rules.violations(seen):
         said = (f"==> {file}\n{file.read_text()[-3000:]}" for file in sorted(tmp_path.glob("*.txt")))

@@ -1,4 +1,4 @@
-"""Lives of a learner that is saved and resumed: what test_resume*.py share."""
+"""Incarnations of a learner that is saved and resumed: what test_resume*.py share."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ H = 4
 ALONE = LOCKSTEP | {"min_quorum": 1, "sync_every": H}
 
 
-class Life:
-    """One life of a learner: model, AdamW, a schedule. `saved`: what save() gave; its model is loaded first."""
+class Incarnation:
+    """One incarnation of a learner: model, AdamW, a schedule. `saved`: what save() gave; its model is loaded first."""
 
     def __init__(self, address: str, saved: dict[str, Any] | None = None, learner_id: str = "a", seed: int = 0) -> None:
         self.model = small_model(seed)

@@ -1,4 +1,4 @@
-"""Reported figures in a launch with two sites, two shards and an island."""
+"""Reported metrics in a launch with two sites, two shards and an island."""
 
 import json
 import re
@@ -29,14 +29,14 @@ finally:
 
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("warm_starts")
-def test_figures_of_all_sites_reach_the_history_and_the_snapshots(program, tmp_path: Path) -> None:
+def test_metrics_of_all_sites_reach_the_history_and_the_snapshots(program, tmp_path: Path) -> None:
     out = tmp_path / "run"
     (tmp_path / "train.py").write_text(SCRIPT)
 
     def launch(*words):
         return program("launch", "--learners", 1, *words, "train.py", module="diloco", cwd=tmp_path)
 
-    def figures():
+    def reported():
         return json.loads(RunDirectory(out).of_dashboard("history.json").read_text())["curves"]["figures"]
 
     words = ["--listen", "127.0.0.1:0", "--shards", 2, "--setting", "sync_every=8", "--out", "run"]
@@ -45,13 +45,13 @@ def test_figures_of_all_sites_reach_the_history_and_the_snapshots(program, tmp_p
     first.wait_line("learner-0 start 1.5 at 0 tokens).", stream="stdout")
     assert run_diloco("invite", out, "lyon", cwd=tmp_path).returncode == 0
     lyon = launch("--join", "lyon.invite", "--ranks", 2, "--out", "lyon")
-    until(lambda: "lyon.learner-0 start" in figures(), lambda: lyon.tail() + logs(tmp_path / "lyon"))
+    until(lambda: "lyon.learner-0 start" in reported(), lambda: lyon.tail() + logs(tmp_path / "lyon"))
     assert run_diloco("stop", out).returncode == 0
     assert [first.wait(200), lyon.wait(200)] == [0, 0], first.tail() + lyon.tail()
     assert re.search(r"(?m)^\[diloco] [\d:]{8} learner-0 (start 1.5|end 0.5) at", "\n".join(lyon.stdout_lines))
     assert "The scripts last reported learner-0 " in "".join(first.stdout_lines)
-    ((tokens, value),) = figures()["lyon.learner-0 start"]
-    assert tokens > 0 and value == 1.5 and figures()["learner-0 end"][0][0] >= tokens
+    ((tokens, value),) = reported()["lyon.learner-0 start"]
+    assert tokens > 0 and value == 1.5 and reported()["learner-0 end"][0][0] >= tokens
     assert json.loads((out / "history.json").read_text())["curves"]["snapshots"]
 
     said = run_diloco("launch", "--learners", 1, *words, "--from-snapshot", "typo", "train.py", cwd=tmp_path).stderr

@@ -1,4 +1,4 @@
-"""Random lives of a run: the launcher's machine in the simulated world of support/simulated_run."""
+"""Random scenarios of a run: the launcher's machine in the simulated world of support/simulated_run."""
 
 import os
 from itertools import product
@@ -44,7 +44,7 @@ from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 
 BATCH, SLOW_BATCH, HOSTS_BATCH, LAST_BATCH, SOAK_BATCHES = 2000, 200, 300, 80, 50
-FIRST_SEED = int(os.environ.get("LIVES_SEED", 0))
+FIRST_SEED = int(os.environ.get("LAUNCHER_SEED", 0))
 PHASES = [phase for phase in Phase if phase is not Phase.ENDED]
 PLANS = st.builds(
     Plan,
@@ -68,13 +68,13 @@ EVENTS = st.builds(
 )
 
 
-def live(lives, first_seed, only=""):
-    """What has happened in each life, as faults and the phases that they met. With `only`, no other rule counts."""
+def run_scenarios(scenarios, first_seed, only=""):
+    """What has happened in each scenario, as faults and the phases that they met. With `only`, no other rule counts."""
     happened = []
 
     @seed(first_seed)
     @settings(
-        max_examples=lives,
+        max_examples=scenarios,
         phases=[Stage.generate] if only else [Stage.generate, Stage.shrink],
         deadline=None,
         database=None,
@@ -85,7 +85,7 @@ def live(lives, first_seed, only=""):
     def one(plan, events):
         world = World(plan, events)
         try:
-            world.live()
+            world.run()
         except AssertionError as error:
             if only not in str(error):
                 return
@@ -98,21 +98,21 @@ def live(lives, first_seed, only=""):
 
 
 def live_stored(plan, events):
-    World(Plan(*plan), [Event(site, Phase[phase], *rest) for site, phase, *rest in events]).live()
+    World(Plan(*plan), [Event(site, Phase[phase], *rest) for site, phase, *rest in events]).run()
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
-def test_the_rules_hold_in_random_lives(batch, sized):
-    lives = live(sized("lives", BATCH, BATCH), FIRST_SEED + batch)
-    met = {one for life in lives for one in life}
-    assert len(lives) >= BATCH and {fault for fault, _ in met} == {*FAULTS, "a site takes over"}
+def test_the_rules_hold_in_random_scenarios(batch, sized):
+    scenarios = run_scenarios(sized("scenarios", BATCH, BATCH), FIRST_SEED + batch)
+    met = {one for scenario in scenarios for one in scenario}
+    assert len(scenarios) >= BATCH and {fault for fault, _ in met} == {*FAULTS, "a site takes over"}
     assert all(sum(phase is met_in for _, met_in in met) > len(FAULTS) / 2 for phase in PHASES)
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
-def test_the_rules_hold_in_random_lives_with_long_steps_and_writes(batch):
+def test_the_rules_hold_in_random_scenarios_with_long_steps_and_writes(batch):
     """With billions of parameters, a step or a write takes many times --stop-s. Stops are frequent here."""
     faults = [*FAULTS, *["ctrl_c", "run_is_stopped"] * 3]
     for number in range(batch * SLOW_BATCH, (batch + 1) * SLOW_BATCH):
@@ -129,13 +129,13 @@ def test_the_rules_hold_in_random_lives_with_long_steps_and_writes(batch):
         ]
         world = World(Plan(*shape, draw([False, True]), **times), events)
         try:
-            world.live()
+            world.run()
         except AssertionError as error:
             add_note(error, f"{world.plan}\n{events}")
             raise
 
 
-def test_the_rules_hold_in_random_lives_whose_scripts_must_leave_their_files():
+def test_the_rules_hold_in_random_scenarios_whose_scripts_must_leave_their_files():
     codes = set()
     for number in range(2 * SLOW_BATCH):
         draw = Random(number).choice
@@ -154,14 +154,14 @@ def test_the_rules_hold_in_random_lives_whose_scripts_must_leave_their_files():
             Event(draw([0, 0, 1, 2]), draw(phases), draw(range(26)), draw([*FAULTS]), draw(range(4)))
             for _ in range(number % 8)
         ]
-        (world := World(Plan(*shape, trainer=True), events)).live()
+        (world := World(Plan(*shape, trainer=True), events)).run()
         failures = {one.code for line in world.story if isinstance(line[-1], Exit) for one in line[-1].failures}
         assert events or not failures
         codes |= failures
     assert "files-not-kept" in codes
 
 
-def life_with_hosts(number):
+def scenario_with_hosts(number):
     draw = Random(number).choice
     sites = draw([1, 2, 2])
     shape = (
@@ -187,14 +187,14 @@ def said(world, code):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
-def test_the_rules_hold_in_random_lives_with_hosts(batch):
+def test_the_rules_hold_in_random_scenarios_with_hosts(batch):
     fetched = recovered = 0
     for number in range(batch * HOSTS_BATCH, (batch + 1) * HOSTS_BATCH):
-        world = life_with_hosts(number)
+        world = scenario_with_hosts(number)
         try:
-            world.live()
+            world.run()
         except AssertionError as error:
-            add_note(error, f"life_with_hosts({number}): {world.plan}\n{world.happened}")
+            add_note(error, f"scenario_with_hosts({number}): {world.plan}\n{world.happened}")
             raise
         assert world.happened or not (world.ledger.destroyed or said(world, "shard-taken-back"))
         fetched += any(isinstance(line[-1], FetchShard) for line in world.story)
@@ -204,14 +204,14 @@ def test_the_rules_hold_in_random_lives_with_hosts(batch):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
-def test_the_rules_hold_in_random_lives_with_faults_in_their_last_minute(batch):
+def test_the_rules_hold_in_random_scenarios_with_faults_in_their_last_minute(batch):
     for number in range(batch * LAST_BATCH, (batch + 1) * LAST_BATCH):
-        draw, plan = Random(number).choice, life_with_hosts(number).plan
+        draw, plan = Random(number).choice, scenario_with_hosts(number).plan
         ticks, faults = World(plan, []).last_minute(), [*FAULTS, *[*HOST_FAULTS, "host_dies", "link_is_cut"] * 6]
         events = [Event(draw([0, 1, 1, 2]), None, draw(ticks[-draw([15, 60]) :]), draw(faults), draw(range(4)))]
         events += [events[0]._replace(ticks=draw(ticks), fault=draw(faults))] * (number % 2)
         try:
-            World(plan, events).live()
+            World(plan, events).run()
         except AssertionError as error:
             add_note(error, f"{plan}\n{events}")
             raise
@@ -230,12 +230,12 @@ def test_no_single_host_costs_a_run_its_model_at_any_moment_of_its_end(fault, sc
 
 
 def test_a_host_keeps_its_files_while_a_first_site_that_has_lost_its_state_lacks_the_weights():
-    world = life_of_three_sites((0, 40, "everything_dies", 0), (0, 40, "first_site_loses_its_state", 0))
+    world = scenario_of_three_sites((0, 40, "everything_dies", 0), (0, 40, "first_site_loses_its_state", 0))
     world.launch_all()
     assert all(site.hosting.files for site in world.sites[1:])
 
 
-def life_of_three_sites(*events):
+def scenario_of_three_sites(*events):
     """Lyon and oslo host a shard each when the events come, and the budget lasts far beyond them."""
     plan = Plan(2, 1, 3, "asks", 0, False, None, True, hosts=2)
     world = World(plan, [Event(site, Phase.TRAINING, ticks, fault, size) for site, ticks, fault, size in events])
@@ -248,42 +248,42 @@ def moments(world, kind):
 
 
 def test_the_shard_of_a_vanished_host_is_back_within_two_minutes_and_only_after_its_lease(monkeypatch):
-    (world := life_of_three_sites((1, 40, "link_is_cut", 3))).live()
+    (world := scenario_of_three_sites((1, 40, "link_is_cut", 3))).run()
     (cut_at,) = (line[0] for line in world.story if "link_is_cut" in line)
     assert len(said(world, "shard-taken-back")) == 1 and moments(world, Unmark)[0] < cut_at + 120
     monkeypatch.setattr("diloco._launcher.hosting.assigned_shard._CLOCK_RATES", 0.5)
     with pytest.raises(BrokenRuleError, match="two sites may merge one shard"):
-        life_of_three_sites((1, 40, "link_is_cut", 3)).live()
+        scenario_of_three_sites((1, 40, "link_is_cut", 3)).run()
 
 
 def test_a_host_that_one_site_cannot_reach_hands_its_shard_back():
-    (world := life_of_three_sites((2, 40, "site_reaches_no_host", 3))).live()
+    (world := scenario_of_three_sites((2, 40, "site_reaches_no_host", 3))).run()
     (taken_back,) = said(world, "shard-taken-back")
     assert taken_back[0] < moments(world, FetchShard)[0] < taken_back[0] + 10
 
 
 def test_a_host_that_has_lost_its_files_does_not_copy_the_outdated_ones():
-    (world := life_of_three_sites((1, 40, "host_loses_its_disk", 0))).live()
+    (world := scenario_of_three_sites((1, 40, "host_loses_its_disk", 0))).run()
     codes = [what.code for *_, what in world.story if isinstance(what, Say)]
     assert "cannot-host" in codes and "shard-taken-back" in codes
 
 
 def test_no_model_is_written_while_only_an_absent_host_has_a_shard():
-    world = life_of_three_sites((0, 40, "everything_dies", 3))
+    world = scenario_of_three_sites((0, 40, "everything_dies", 3))
     world.launch_all()
     world.sites, away = world.sites[:1], world.sites[1:]
     world.launch_all()
     assert "shard-stranded" in {one.code for one in world.first.exit.failures} and not world.first.model
     world.sites += away
-    world.live()
+    world.run()
 
 
-def test_a_slow_life_shows_a_stop_that_goes_by_the_clock(monkeypatch):
-    life = (0, 1, 1, "asks", 0, False, None, True, 90, 250, True), [(0, "TRAINING", 25, "run_is_stopped", 0)]
-    live_stored(*life)
+def test_a_slow_scenario_shows_a_stop_that_goes_by_the_clock(monkeypatch):
+    scenario = (0, 1, 1, "asks", 0, False, None, True, 90, 250, True), [(0, "TRAINING", 25, "run_is_stopped", 0)]
+    live_stored(*scenario)
     monkeypatch.setattr(Context, "has_deadline", True)
     with pytest.raises(BrokenRuleError, match="killed while it worked"):
-        live_stored(*life)
+        live_stored(*scenario)
 
 
 @pytest.mark.parametrize("phase", [phase.name for phase in PHASES])
@@ -295,7 +295,7 @@ def test_a_preemption_is_a_clean_stop_in_every_phase(phase):
 
 def test_the_first_site_stays_while_a_slow_download_gets_further(monkeypatch):
     def is_served():
-        (world := World(Plan(1, 1, 1, "asks", 0, False, None, True, fetch_s=400), [])).live()
+        (world := World(Plan(1, 1, 1, "asks", 0, False, None, True, fetch_s=400), [])).run()
         return all(world.sites[0].exit.sites.values())
 
     assert is_served()
@@ -327,7 +327,7 @@ def test_a_script_that_restarts_at_a_site_which_still_answers_is_awaited():
     assert [site.exit.status for site in world.sites] == [0, 0] and world.merged_at > 70
 
 
-# Each of these showed a fault only once in thousands of lives.
+# Each of these showed a fault only once in thousands of scenarios.
 @pytest.mark.parametrize(
     ("plan", "events"),
     [
@@ -390,7 +390,7 @@ def test_a_script_that_restarts_at_a_site_which_still_answers_is_awaited():
         ),
     ],
 )
-def test_the_rules_hold_in_rare_lives(plan, events):
+def test_the_rules_hold_in_rare_scenarios(plan, events):
     live_stored(plan, events)
 
 
@@ -448,7 +448,7 @@ def the_last_rounds_are_not_awaited(go_on, site, view):
     return False
 
 
-# Each mistake has the method that it replaces, the rule that it breaks, and a life that shows it.
+# Each mistake has the method that it replaces, the rule that it breaks, and a scenario that shows it.
 MISTAKES = {
     the_last_rounds_are_not_awaited: (
         (FirstSite, "_last_rounds_go_on"),
@@ -531,27 +531,27 @@ def plant(mistake, method, monkeypatch):
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_stored_life_shows_a_mistake_in_the_machine(mistake, monkeypatch):
-    method, rule, *life = MISTAKES[mistake]
-    live_stored(*life)
+def test_a_stored_scenario_shows_a_mistake_in_the_machine(mistake, monkeypatch):
+    method, rule, *scenario = MISTAKES[mistake]
+    live_stored(*scenario)
     plant(mistake, method, monkeypatch)
     with pytest.raises(BrokenRuleError, match=f"^{rule}"):
-        live_stored(*life)
+        live_stored(*scenario)
 
 
 @pytest.mark.timeout(1800)  # The rarest takes minutes of CPU time, and the other tests share the cores.
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_random_lives_find_a_mistake_in_the_machine(mistake, monkeypatch):
+def test_random_scenarios_find_a_mistake_in_the_machine(mistake, monkeypatch):
     method, rule, *_ = MISTAKES[mistake]
     plant(mistake, method, monkeypatch)
     with pytest.raises(BrokenRuleError, match=f"^{rule}") as found:
-        live(20_000, 0, only=rule)
+        run_scenarios(20_000, 0, only=rule)
     print(*found.value.__notes__[1:], sep="\n")  # Hypothesis's notes have the plan and the events, for MISTAKES.
 
 
 def test_a_preempted_launch_keeps_its_status_when_its_folder_fails():
     events = [Event(0, Phase.TRAINING, 6, fault, 3) for fault in ("folder_has_no_room", "job_is_requeued")]
-    (world := World(Plan(0, 1, 1, "asks", 0, False, None, True), events)).live()
+    (world := World(Plan(0, 1, 1, "asks", 0, False, None, True), events)).run()
     assert [line[-1].status for line in world.story if isinstance(line[-1], Exit)] == [143, 1, 0]
 
 
@@ -612,13 +612,13 @@ def test_the_error_of_a_learner_that_waits_for_the_syncer_is_shown_once():
 @pytest.mark.parametrize("pods", [False, True])
 def test_a_stop_does_not_wait_for_lost_weights_that_no_learner_has(pods):
     plan = Plan(2, 0, 2, "ignores", 0, pods, None, False, step_s=90, store_s=30, patient=True)
-    (world := World(plan, [Event(1, Phase.TRAINING, 2, "first_site_loses_its_state", 2)])).live()
+    (world := World(plan, [Event(1, Phase.TRAINING, 2, "first_site_loses_its_state", 2)])).run()
     assert "awaiting-weights" in str(world.story)
 
 
 def test_a_site_that_returns_just_as_the_first_sites_script_ends_still_trains():
     events = [Event(0, Phase.TRAINING, 0, "answers_are_lost", 0), Event(1, Phase.TRAINING, 0, "job_is_requeued", 0)]
-    (world := World(Plan(1, 1, 2, "counts", 0, False, None, True), events)).live()
+    (world := World(Plan(1, 1, 2, "counts", 0, False, None, True), events)).run()
     assert "stopping: the run is over" not in str(world.story)
 
 

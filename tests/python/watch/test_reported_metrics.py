@@ -1,4 +1,4 @@
-"""The figures of report(), from the script to the status, the metrics, the terminal and the page."""
+"""The metrics of report(), from the script to the status, Prometheus, the terminal and the dashboard."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def joined(address, name="a"):
 
 
 def newest(status):
-    return {name: (figure["tokens"], figure["value"]) for name, figure in status["figures"].items()}
+    return {name: (metric["tokens"], metric["value"]) for name, metric in status["figures"].items()}
 
 
 def curves_in(directory):
@@ -39,7 +39,7 @@ def recording(syncer, directory, *options, **settings):
     return syncer(options=["--http", "127.0.0.1:0", "--http-record", str(directory), *map(str, options)], **settings)
 
 
-def test_figures_stay_text_wherever_a_sharded_run_shows_them(syncer, program, capsys) -> None:
+def test_metrics_stay_text_wherever_a_sharded_run_shows_them(syncer, program, capsys) -> None:
     shards, model = two_shards(syncer), torch.nn.Linear(2, 2)
     address = ",".join(shard.endpoint for shard in shards)
     optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, address, tokens=lambda: 7)
@@ -94,8 +94,8 @@ def test_an_evaluation_has_one_result_however_many_learners_make_it(syncer, tmp_
             until(lambda: view_at(url)["curves"]["figures"].get("loss") == before + curve)
 
         for start in range(0, earlier, 10):
-            figures = [("loss", *point) for point in before[start : start + 10]]
-            light.send_metrics(running.endpoint, int(a.incarnation, 16), figures, 60, ("", ""))
+            reported = [("loss", *point) for point in before[start : start + 10]]
+            light.send_metrics(running.endpoint, int(a.incarnation, 16), reported, 60, ("", ""))
             until(lambda: view_at(url)["curves"]["figures"].get("loss") == before[: start + 10])  # noqa: B023
         shows(a, 100, 3.0, [[100, 3.0]])
         shows(b, 110, 2.9, [[110, 2.9]])
@@ -126,7 +126,7 @@ def test_what_cannot_be_shown_is_said_once_and_stops_nothing(syncer, caplog) -> 
         assert caplog.text.count(words) == 1
 
 
-def test_figures_wait_for_a_syncer_that_is_away(caplog, cleanup) -> None:
+def test_metrics_wait_for_a_syncer_that_is_away(caplog, cleanup) -> None:
     tries, arrived = [], []
 
     def send(batch):
@@ -136,13 +136,13 @@ def test_figures_wait_for_a_syncer_that_is_away(caplog, cleanup) -> None:
         arrived.extend(value for _, _, value in batch)
         return ""
 
-    figures = Metrics("a", send)
-    cleanup.callback(figures.close, 60)
-    figures.report("score", 0)
+    reported = Metrics("a", send)
+    cleanup.callback(reported.close, 60)
+    reported.report("score", 0)
     until(lambda: len(tries) >= 2)
     for value in range(1, 100):
-        figures.report("score", value)
-    figures.close(60)
+        reported.report("score", value)
+    reported.close(60)
     assert (arrived[0], arrived[-1]) == (0, 99) and len(arrived) <= light.RECENT_METRICS
     assert caplog.text.count("only some values of 'score' are kept for now: nobody answers") == 1
 
