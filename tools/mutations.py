@@ -333,7 +333,7 @@ MUTATIONS = [
     Mutation(
         "a lease outlasts the report that frees it",
         "leases",
-        "dataset.holders[account.learner] = {account.incarnation, SampleSpans(request.held)};",
+        "dataset.holders[account.learner] = {account.incarnation, SampleSpans(request.held), {}};",
         "dataset.holders[account.learner].incarnation = account.incarnation;"
         "dataset.holders[account.learner].held.add(SampleSpans(request.held));",
         ("lease_complete",),
