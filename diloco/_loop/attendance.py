@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
+from diloco._base.launch import this_launch
 from diloco._checkpoint.atomic import replace_text
 from diloco._checkpoint.released import without_origin
 from diloco._loop.handle import LearnerHandle
@@ -73,7 +74,7 @@ class Attendance:
 
     def _read_or_begin(self, number: int, first: int) -> int:
         if leads_site() and not self._learner.has_trained_before:
-            return first
+            return number if this_launch().is_joined else first  # Nobody expects a site to have what came before it.
         with suppress(OSError, ValueError):
             recorded, _, stage = self._file.read_text().partition(" ")
             if without_origin(stage) == self._stage:

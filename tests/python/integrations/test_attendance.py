@@ -110,3 +110,10 @@ def test_a_restart_is_not_awaited_if_the_first_learner_needs_no_epochs(site, mon
     for epoch in (1, 1.5):
         other.wait_if_ahead(epoch, SimpleNamespace(ranks=ranks, donate=bool))
     assert bool(pauses) == waits
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_a_site_that_joins_late_is_not_told_of_the_epochs_before_it(site, monkeypatch, is_joined):
+    monkeypatch.setattr("diloco._loop.attendance.this_launch", lambda: SimpleNamespace(is_joined=is_joined))
+    site.train(3, 4, trained=0)
+    assert len(site.warnings) == (not is_joined)
