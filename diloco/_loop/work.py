@@ -53,6 +53,8 @@ def await_work(
         if merged_to >= extent.until:
             extent.until, pause_s = extent.end, 0.0
         report(Event.WAITS)
+        if learner.donate():  # A restarted learner may need the optimizer's state before it can make the missing steps.
+            pause_s = 0.0
         time.sleep(pause_s)
         if not learner.deliver(limit_s and max(_FIRST_PAUSE_S, deadline - time.monotonic())):
             return False

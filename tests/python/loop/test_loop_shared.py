@@ -266,7 +266,7 @@ fact(left=next(average.parameters()).mean().item())
     assert math.log(run.facts("left")[0]["left"], 0.99) == pytest.approx(400, abs=3)
 
 
-def test_the_average_of_an_owner_that_returns_after_a_break_catches_up_in_a_loop_that_accumulates(site):
+def test_the_average_of_an_owner_that_is_back_after_a_break_catches_up_in_a_loop_that_accumulates(site):
     run = site("""
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 torch.nn.utils.vector_to_parameters(torch.ones(9999), model.parameters())
@@ -348,6 +348,28 @@ loop(), fact(ended=True), torch.save(model.state_dict(), "final.pt")
     assert "stopped the run early" in run.end() and [one["who"] for one in run.facts("ended")] == ["learner-0 0"]
     for name in ("paused.pt", "final.pt"):
         torch.testing.assert_close(dict(torch.load(run.folder / name)), load_file(run.out / "model.safetensors"))
+
+
+def test_a_break_waits_for_the_lost_work_of_a_sharded_island_in_bf16(site):
+    run = site("""
+from common import NAME
+from torch.distributed.fsdp import fully_shard
+torch.distributed.init_process_group("gloo")
+optimizer = torch.optim.AdamW(fully_shard(model.bfloat16()).parameters(), 1e-3)
+optimizer = diloco.DiLoCoOptimizer(optimizer, model)
+for step in optimizer.steps(500):
+    if step >= 60:
+        break
+    if step > 30 and os.environ["DILOCO_SHARE"] == "1/2" and not os.path.exists(killed := f"killed {NAME}"):
+        open(killed, "w").close()
+        os.kill(os.getpid(), 9)
+    pace(), model(torch.randn(4, 16).bfloat16()).square().mean().backward()
+    optimizer.step(), optimizer.zero_grad()
+    fact(step=step)
+fact(ended=True)
+""").launch("--learners 2 --ranks 2 --shards 2", MEET=2, PACE=0.05)
+    assert "finished-late" not in run.end() and list(run.folder.glob("killed *"))
+    assert {one["step"] for one in run.facts("step")} == set(range(60)) and len(run.facts("ended")) == 2
 
 
 def test_a_stop_reaches_a_learner_that_waits_for_the_last_step(site, program):
