@@ -122,7 +122,7 @@ def test_a_run_that_is_started_again_goes_on_where_its_budget_was(tmp_path):
     with diloco.Syncer(**settings) as syncer:
         model, opt = counter(syncer.endpoint, "b")
         assert opt.progress == 0.6
-        assert headline(progress_of(syncer.status()), []).startswith("60 of 100 tokens (60.0%)")
+        assert headline(progress_of(syncer.status()), []).startswith("60 of 100 steps (60.0%)")
         while not opt.finished:
             opt.step()
         opt.close(finish=True)

@@ -44,7 +44,7 @@ def test_an_order_that_a_new_setting_replaces(syncer, tmp_path):
     diloco.Learner(torch.nn.Linear(2, 2), first.endpoint).close()
     diloco.ctl(first.endpoint, outer_lr=0.5, timeout_s=30)
     first.stop()
-    assert "outer_lr = 0.5" in syncer(state_dir=tmp_path, outer_lr=0.7).wait_line("[order-lapsed]")
+    assert "outer_lr=0.5" in syncer(state_dir=tmp_path, outer_lr=0.7).wait_line("[order-lapsed]")
 
 
 def test_a_damaged_manifest(syncer, process, tmp_path):
